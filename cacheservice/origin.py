@@ -3,7 +3,7 @@
 When many keys miss at once, an origin answers after its callers have left. Little is cached then, so the load
 never falls (Bronson et al., "Metastable Failures in Distributed Systems", HotOS 2021). Fewer queries at a
 time end sooner, and fill the cache. So each load needs a *place*. `max_concurrent_loads` states how many
-there are, and the brake, if it is on, lowers that number while nearly all loads fail slowly.
+there are.
 
 Nodes apply the rule to leases, and clients to their own loads while no node responds. docs/design/loading.md
 gives the reasons. Times are in seconds, of any one clock.
@@ -11,7 +11,7 @@ gives the reasons. Times are in seconds, of any one clock.
 
 from __future__ import annotations
 
-from math import exp, inf
+from math import inf
 from typing import Final
 
 STANDING_SECONDS: Final = 0.5
@@ -24,18 +24,7 @@ MAX_REST_SECONDS: Final = 10.0
 MAX_TRACKED: Final = 1_024
 """Maximum number of keys in a queue, and of running loads that are counted without a stated limit."""
 
-WINDOW_LOADS: Final = 20
-WINDOW_SECONDS: Final = 1
-"""The brake judges loads together once at least WINDOW_LOADS have ended, in at least this time."""
-LOST_PER_SUCCESS: Final = 9
-DECREASE_DIVISOR: Final = 4
-SUCCESSES_PER_PLACE: Final = 4
-LIFT_SECONDS: Final = 60
-USUAL_SECONDS: Final = 300
-"""Time constant of the brake's average of concurrent loads."""
-
 AT_LIMIT: Final = "too many other values are being loaded from its origin (max_concurrent_loads)"
-BRAKING: Final = "loads from its origin keep failing slowly, so the brake lets fewer run at a time"
 
 
 def share_of(limit: int, parts: int) -> float:
@@ -51,7 +40,7 @@ class Place:
         self.overdue_at = overdue_at
         """When it loses its place."""
         self.expires_at = inf
-        """From when its loader is presumed gone, so that the load is lost and has no place."""
+        """From when its loader is presumed gone, so that the load has no place."""
 
     @property
     def ends_at(self) -> float:
@@ -61,14 +50,13 @@ class Place:
 class Origin:
     """The places of one origin on one node or client, and the queue for them.
 
-    If `admits`, call `begin` and `end` around the load. Otherwise call `hold_back`, and ask again later.
+    If `admits`, call `begin` and `free` around the load. Otherwise call `hold_back`, and ask again later.
     It takes no lock. Threads that race may miscount a load, or admit one too many.
     """
 
-    def __init__(self, share: float, has_brake: bool, now: float) -> None:
+    def __init__(self, share: float) -> None:
         self.share = share
         """Its part of max_concurrent_loads, or inf. Below 1, it is one place for that part of the time."""
-        self.brake = Brake(now) if has_brake else None
         self.places: dict[object, Place] = {}
         """The running loads by their names, the oldest first; read-only."""
         self._next_end = inf
@@ -77,17 +65,6 @@ class Origin:
         """By the hash of a key, its callers and when one has last asked; the longest silence first."""
         self._queued = 0
         self._queue_began = inf
-
-    def limit(self, now: float) -> float:
-        """Returns the limit that the running loads must be below for another to begin; inf for none."""
-        return self.share if self.brake is None else min(self.share, self.brake.limit(now))
-
-    def is_braking(self, now: float) -> bool:
-        return self.limit(now) < self.share
-
-    def reason(self, now: float) -> str:
-        """Returns what a caller that is held back is told about its key."""
-        return BRAKING if self.is_braking(now) else AT_LIMIT
 
     def running(self, now: float) -> int:
         """Returns the number of loads that hold a place."""
@@ -98,7 +75,7 @@ class Origin:
     # Places
 
     def admits(self, now: float) -> bool:
-        return self.running(now) < self.limit(now) and now >= self._rests_until
+        return self.running(now) < self.share and now >= self._rests_until
 
     def begin(self, name: object, key: str, now: float, overdue_seconds: float) -> Place:
         """Gives a load of the key a place, for at most `overdue_seconds`."""
@@ -122,14 +99,8 @@ class Origin:
             place.overdue_at = min(place.overdue_at, overdue_at)
             self._next_end = min(self._next_end, overdue_at)
 
-    def end(self, name: object, now: float, seconds: float, has_returned: bool, is_slow: bool) -> None:
-        """Counts a load that took `seconds`, even an overdue one, and frees its place."""
-        if self.brake is not None:
-            self.brake.count(now, seconds, has_returned, is_slow, len(self.places))
-        self.free(name, now)
-
     def free(self, name: object, now: float) -> None:
-        """Frees a load's place, if it has one, without judging the load."""
+        """Frees a load's place, if it has one."""
         place = self.places.pop(name, None)
         if place is not None and self.share < 1:
             ended = min(now, place.ends_at)
@@ -141,8 +112,6 @@ class Origin:
         for name, place in self.places.copy().items():
             if now < place.ends_at:
                 self._next_end = min(self._next_end, place.ends_at)
-            elif place.expires_at <= place.overdue_at:
-                self.end(name, now, place.ends_at - place.began, False, True)
             else:
                 self.free(name, now)
 
@@ -153,8 +122,6 @@ class Origin:
 
         A caller that finds a standing queue is not counted in it: it may be refused, or wait beside it.
         """
-        if self.brake is not None and self.is_braking(now):
-            self.brake.held_back_at = now
         self._queue_began = min(self._queue_began, now)
         stands = self.queue_stands(now)
         if is_new and stands:
@@ -167,7 +134,7 @@ class Origin:
 
     def queue_stands(self, now: float) -> bool:
         """Whether callers have had to wait for STANDING_SECONDS, and are at least as many as the places."""
-        is_long = self._queue_length(now) >= self.limit(now)
+        is_long = self._queue_length(now) >= self.share
         return now < self._rests_until or (is_long and now >= self._queue_began + STANDING_SECONDS)
 
     def leave_queue(self, key: str) -> int:
@@ -189,62 +156,3 @@ class Origin:
                 break
             self._dequeue(name)
         return self._queued
-
-
-class Brake:
-    """Finds a limit for an origin's loads, once nearly all of them fail slowly."""
-
-    def __init__(self, now: float) -> None:
-        self.held_back_at = now
-        self._limit = inf
-        self._window_began = now
-        self._lost = 0
-        self._succeeded = 0
-        self._succeeded_at = now
-        self._engaged_at = now
-        self._first_began = inf
-        self._load_seconds = 0.0
-        """The durations of the loads that have succeeded, decayed until `_succeeded_at`."""
-
-    def limit(self, now: float) -> float:
-        """Returns the limit; inf if there is none.
-
-        A limit is lifted if it has held nobody back for LIFT_SECONDS, or if no load has succeeded for as
-        long. It may then be the cause itself: loaders can be waiting for loads that it holds back.
-        """
-        useful_at = max(self._engaged_at, min(self.held_back_at, self._succeeded_at))
-        if now >= useful_at + LIFT_SECONDS and self._limit < inf:
-            self._limit = inf
-            self._begin_window(now)
-        return self._limit
-
-    def count(self, now: float, seconds: float, has_returned: bool, is_slow: bool, running: int) -> None:
-        """Counts a load that has ended, as one of `running`."""
-        limit = self.limit(now)
-        if has_returned:
-            self._limit = max(limit + 1 / SUCCESSES_PER_PLACE, 2 * self._count_success(now, seconds))
-        elif is_slow:
-            self._lost += 1
-        is_due = self._lost + self._succeeded >= WINDOW_LOADS and now >= self._window_began + WINDOW_SECONDS
-        if has_returned and not is_slow:  # There is no standing queue at the origin.
-            self._begin_window(now)
-        elif is_due and not has_returned:
-            if self._lost > LOST_PER_SUCCESS * self._succeeded:
-                self._decrease(now, running)
-            self._begin_window(now)
-
-    def _count_success(self, now: float, seconds: float) -> float:
-        """Returns how many loads usually run at a time and succeed (Little's law)."""
-        self._load_seconds = self._load_seconds * exp((self._succeeded_at - now) / USUAL_SECONDS) + seconds
-        self._succeeded, self._succeeded_at = self._succeeded + 1, now
-        self._first_began = min(self._first_began, now - seconds)
-        observed = USUAL_SECONDS * (1 - exp((self._first_began - now) / USUAL_SECONDS))
-        return self._load_seconds / max(observed, float(WINDOW_SECONDS))
-
-    def _decrease(self, now: float, running: int) -> None:
-        if self._limit == inf:
-            self._engaged_at = now
-        self._limit = max(1.0, min(self._limit, float(running)) / DECREASE_DIVISOR)
-
-    def _begin_window(self, now: float) -> None:
-        self._window_began, self._lost, self._succeeded = now, 0, 0

@@ -47,7 +47,7 @@ class Trial:
     seed: int = 0
 
     def namespaces(self, origin: str) -> dict[str, dict]:
-        settings = {"origin": origin, "max_concurrent_loads": self.limit, "load_brake": self.side == "brake"}
+        settings = {"origin": origin, "max_concurrent_loads": self.limit}
         return {f"{origin}-{number}": settings for number in range(self.scenario.namespaces)}
 
 

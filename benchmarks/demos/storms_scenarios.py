@@ -10,7 +10,7 @@ STATED_LIMIT = 6
 """The max_concurrent_loads of the side "limit"."""
 OF_SUGGESTED = {"suggested": 1, "four times": 4, "a third": 1 / 3}
 """The sides whose limit is a multiple of what the nodes suggest."""
-SIDES = ("limit", *OF_SUGGESTED, "brake", "defaults", "Valkey")
+SIDES = ("limit", *OF_SUGGESTED, "defaults", "Valkey")
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,7 @@ class Scenario:
     seconds: float = 40
     warm_up: float = 5
     """Time for which requests are made before the trouble, and not counted."""
-    sides: Sequence[str] = ("defaults", *OF_SUGGESTED, "brake")
+    sides: Sequence[str] = ("defaults", *OF_SUGGESTED)
     runs: int = 1
     runs_alone: bool = False
     """Whether its sides run one after another, because each needs the whole machine."""
@@ -69,7 +69,7 @@ _site = partial(_story, rate=20, keys=150, loaders=[(1, 0.2, 0)], other_work=0.2
 _django = partial(_site, site="Django", clients=2, threads=16)
 _service = partial(_story, rate=40, keys=300, loaders=[(1, 0.1, 0)], other_work=0.1)
 _ten = partial(_service, namespaces=10, clients=3, connections=4)
-_asyncio = partial(_ten, sides=("limit", "suggested", "brake", "defaults", "Valkey"))
+_asyncio = partial(_ten, sides=("limit", "suggested", "defaults", "Valkey"))
 _applications = {
     "Django": partial(_django, connections=100),
     "15 connections": partial(_django, connections=15),

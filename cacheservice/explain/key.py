@@ -52,11 +52,6 @@ def _loads(loads: ExplainedLoads) -> Iterator[str]:
             else f"{len(running)} loads are in progress, the first"
         )
         yield f"{subject} for {_duration(running[0])} so far"
-    if loads.brake_limit:
-        yield (
-            "loads from its origin keep failing slowly, so the brake lets only"
-            f" {loads.brake_limit:,} run at a time on its primary"
-        )
     if loads.paused_seconds:
         yield f"loads are paused for another {_duration(loads.paused_seconds)}"
     if loads.HasField("ended_seconds_ago"):

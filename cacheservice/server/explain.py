@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from math import ceil
 from typing import Final
 
 from cacheservice.errors import Unavailable, format_key
@@ -111,8 +110,6 @@ def _loads(leases: Leases, key: str, now: int, *, has_entry: bool) -> explain_pb
     loads = explain_pb2.ExplainedLoads(
         running_seconds=running, lease_expired=not running and leases.is_held(key)
     )
-    if (origin := leases.origins.of(key).rule).is_braking(now / 1_000):
-        loads.brake_limit = ceil(origin.limit(now / 1_000))
     if past := leases.unstored(key):
         loads.ended_seconds_ago = (now - past.ended_at) / 1_000
         loads.failures, loads.reason = past.failures, past.reason

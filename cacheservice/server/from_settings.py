@@ -95,6 +95,11 @@ def namespaces_of(settings: Settings) -> Namespaces:
     return with_modes(Namespaces(default, by_name), settings)
 
 
+def log_removed_settings(settings: Settings) -> None:
+    if settings.load_brake or any(each.load_brake for each in settings.namespaces.values()):
+        _log.warning("load_brake has no effect any more; remove it, and set max_concurrent_loads instead")
+
+
 def log_strict_requirements(settings: Settings) -> None:
     """Tells the operator what the strict namespaces need, if there are any."""
     names = ", ".join(name or "all namespaces by default" for name in settings.strict_namespaces)
@@ -126,7 +131,6 @@ def _policy(node: Settings, namespace: str) -> NamespacePolicy:
         slow_failure_ms=round(settings.slow_failure_seconds * 1_000),
         origin=settings.origin,
         max_concurrent_loads=settings.max_concurrent_loads,
-        has_brake=settings.load_brake,
         max_loads_per_second=settings.max_loads_per_second,
         verify=settings.verify,
         verify_grace_ms=_milliseconds(max(settings.verify_grace_seconds, settings.settle_seconds)),

@@ -78,7 +78,6 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
             for name, at in node.misses.permanent_evicted_at.items()
             if node.now_ms() - at < EVICTED_HOURS * 3_600_000
         ),
-        braking=origins.where(lambda origin: origin.rule.is_braking(now)),
         at_limit=origins.where(lambda origin: origin.is_at_limit(now)),
         piling_up=origins.where(lambda origin: origin.is_piling_up(now)),
     )

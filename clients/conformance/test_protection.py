@@ -20,18 +20,16 @@ from cacheservice.errors import DeadlineExceeded, OriginBusy, OutcomeUnknown, Ov
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import Get
 from cacheservice.node.shard.origins import NodeOrigin
-from cacheservice.origin import AT_LIMIT, BRAKING, LIFT_SECONDS, WINDOW_LOADS, WINDOW_SECONDS
+from cacheservice.origin import AT_LIMIT
 from cacheservice.server.admission import Admission
 from cacheservice.server.gateway import Gateway
 from cacheservice.testing import LocalCluster, free_port
 from cacheservice.v1.cluster_pb2 import DescribeRequest
-from cacheservice.v1.explain_pb2 import ExplainRequest
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling
 from clients.conformance.stored import HOUR_MS, ask_for_lease, take_lease, until_stored
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
-BRAKED = ("cancelled", "failed", "overdue", "quick", "returned")
 _numbers = count()
 
 
@@ -59,7 +57,7 @@ async def in_each(clients: list[Adapter], play: Callable[..., Awaitable[None]], 
 async def begin(client: Adapter, namespace: str, loads: int) -> list[Call]:
     """Returns calls whose loaders are all running."""
     calls = [client("get_or_load", key=new_key(namespace)) for _ in range(loads)]
-    async with asyncio.timeout(LIFT_SECONDS / 2):
+    async with asyncio.timeout(WAIT_SECONDS):
         assert {await client.next_load() for _ in calls} == {call.id for call in calls}
     return calls
 
@@ -95,42 +93,6 @@ async def assert_held_back(
     raise error.value
 
 
-async def until_braked(raw: Client, namespace: str) -> None:
-    node = raw.nodes.at(raw.nodes.targets[0])
-    async for _ in polling(0.01):
-        if (await node.explain.Explain(ExplainRequest(key=new_key(namespace)))).loads.brake_limit:
-            break
-
-
-async def play_the_brake(client: Adapter, raw: Client | None) -> None:
-    """Each rule has its origin, so that all share one window. Without `raw`, no node responds."""
-    cancelled, failed, overdue, quick, returned = (f"{name}_{client}" for name in BRAKED)
-    slow = [cancelled, failed, returned, "unbraked", *([overdue] if raw else [])]
-    calls = {name: await begin(client, name, WINDOW_LOADS) for name in slow}
-    calls[quick] = await begin(client, quick, 1)
-    await asyncio.sleep(WINDOW_SECONDS)
-
-    for _ in range(4):
-        await end(client, await begin(client, quick, WINDOW_LOADS // 4), error="no such table")
-    await end(client, calls[returned], unencodable=True)
-    for name in (quick, "unbraked", failed):
-        await end(client, calls[name], error="timeout")
-    for name in (quick, "unbraked", returned):
-        await end(client, await begin(client, name, 10), value=1)
-
-    await leave(client, calls[cancelled])
-    await end(client, calls[cancelled], error="cancelled")
-    if raw:
-        latest = await begin(client, overdue, 1)  # The others lose their places, but still count.
-        await leave(client, calls[overdue])
-        await end(client, calls[overdue], error="cancelled")
-        for name in (cancelled, failed, overdue):
-            await until_braked(raw, name)
-        await end(client, latest, value=1)
-    await a_place_is_held_until_the_loader_ends(client, cancelled, BRAKING)
-    await a_nested_load_needs_no_place(client, failed, BRAKING)
-
-
 async def a_place_is_held_until_the_loader_ends(client: Adapter, namespace: str, why: str) -> None:
     holder = await begin(client, namespace, 1)
     await leave(client, holder)
@@ -148,26 +110,6 @@ async def a_nested_load_needs_no_place(client: Adapter, namespace: str, why: str
     await assert_held_back(client, namespace, why)
     await end(client, [outer], nested=new_key(namespace), value=1)
     assert await outer == 1
-
-
-async def test_the_brake_of_a_node_and_then_that_of_the_client(adapters: list[Adapter]) -> None:
-    namespaces = {
-        f"{name}_{each}": {
-            "load_brake": True,
-            "lease_seconds": WINDOW_SECONDS if name == "overdue" else 3_600,
-        }
-        for name in BRAKED
-        for each in adapters
-    }
-    async with AsyncExitStack() as opened:
-        async with (
-            LocalCluster(1, lease_seconds=3_600, namespaces=namespaces) as cluster,
-            Client(cluster.addresses, timeout=WAIT_SECONDS) as raw,
-        ):
-            for each in adapters:
-                await opened.enter_async_context(each.opened(*cluster.addresses))
-            await in_each(adapters, play_the_brake, raw)
-        await in_each(adapters, play_the_brake, None)
 
 
 async def play_the_share(client: Adapter, places: int) -> None:

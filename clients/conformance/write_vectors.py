@@ -11,7 +11,7 @@ from google.protobuf.json_format import MessageToDict
 
 from cacheservice import JsonCodec
 from cacheservice.client.cluster.placement import ring_of
-from cacheservice.client.loading.load import OVERDUE_SECONDS, SLOW_FAILURE_SECONDS
+from cacheservice.client.loading.load import OVERDUE_SECONDS
 from cacheservice.client.values.values import COMPRESSED, UNCHANGED, compress
 from cacheservice.origin import Origin, share_of
 from cacheservice.ring import position_of
@@ -127,79 +127,39 @@ def origin_vectors() -> dict[str, list[Any]]:
     have begun. `limit` is the limit afterwards, or null.
     """
     engage: Steps = [(0, "begin", 1, 59), (2, "fail", 1, 59)]
-    braked: dict[str, Steps] = {
-        "every load times out": [*engage, (2, "begin", 60, 99), (4, "fail", 60, 99), (4, "begin", 100, 109)],
-        "19 lost loads": [(0, "begin", 1, 19), (2, "fail", 1, 19)],
-        "within a second": [(0, "begin", 1, 40), (0.75, "fail", 1, 40)],
-        "quick failures": [(2, "begin", 1, 40), (2.25, "fail", 1, 40)],
-        "nine in ten": [(0, "begin", 1, 20), (2, "return", 1, 2), (2, "fail", 3, 20)],
-        "more than nine in ten": [(0, "begin", 1, 20), (2, "return", 1, 1), (2, "fail", 2, 20)],
-        "a quick success": [
-            (0, "begin", 1, 40),
-            (2, "begin", 41, 41),
-            (2, "return", 41, 41),
-            (2, "fail", 1, 40),
-        ],
-        "successes add places": [
-            *engage,
-            (2, "begin", 60, 99),
-            (2, "return", 60, 64),
-            (2, "begin", 100, 119),
-        ],
-        "hung loads": [*engage, (2, "begin", 60, 79), (11.75, "begin", 80, 80), (12, "begin", 81, 99)],
-        "nobody is held back for a minute": [
-            *engage,
-            (61, "begin", 60, 60),
-            (61, "return", 60, 60),
-            (62, "begin", 61, 99),
-        ],
-        "nothing succeeds for a minute": [*engage, (61, "begin", 60, 79), (62, "begin", 80, 99)],
-        "it is needed and helps": [
-            *engage,
-            (61, "begin", 60, 79),
-            (61, "return", 60, 60),
-            (62, "begin", 80, 99),
-        ],
-        "a success restores twice the usual": [
-            *[(0, "begin", 1, 20), (8, "return", 1, 20), (8, "begin", 31, 55), (10, "fail", 31, 55)],
-            *[(10, "begin", 71, 99), (11, "return", 71, 71), (11, "begin", 100, 159)],
-        ],
-    }
     turns: Steps = [(0, "begin", 1, 9), (1, "return", 1, 1), (1, "begin", 10, 19), (10, "begin", 20, 29)]
     rests: Steps = [
         *[(0, "begin", 1, 2), (0.25, "return", 1, 1), (0.25, "begin", 3, 4), (1.25, "fail", 3, 3)],
         *[(2.75, "begin", 5, 5), (3, "begin", 6, 7), (22.75, "begin", 8, 8), (23, "begin", 9, 10)],
     ]
+    timeouts: Steps = [*engage, (2, "begin", 60, 99), (4, "fail", 60, 99), (4, "begin", 100, 109)]
     stories = [
-        _story("no limit", engage, 0, 1, False),
-        _story("a share is rounded down", turns, 11, 3, False),
-        _story("no client was counted", turns, 4, 0, False),
-        _story("a large share", [(0, "begin", 1, 2_000)], 1_500, 1, False),
-        _story("more clients than places", rests, 2, 8, False),
-        _story("a limit without the brake", braked["every load times out"], 40, 1, False),
-        _story("a limit with the brake", braked["a success restores twice the usual"], 40, 1, True),
+        _story("no limit", engage, 0, 1),
+        _story("a share is rounded down", turns, 11, 3),
+        _story("no client was counted", turns, 4, 0),
+        _story("a large share", [(0, "begin", 1, 2_000)], 1_500, 1),
+        _story("more clients than places", rests, 2, 8),
+        _story("every load times out", timeouts, 40, 1),
     ]
-    return {"stories": stories + [_story(name, steps, 0, 1, True) for name, steps in braked.items()]}
+    return {"stories": stories}
 
 
-def _story(name: str, steps: Steps, stated: int, clients: int, has_brake: bool) -> dict[str, Any]:
-    origin, results = Origin(share_of(stated, max(1, clients)), has_brake, 0), []
-    began: dict[int, float] = {}
+def _story(name: str, steps: Steps, stated: int, clients: int) -> dict[str, Any]:
+    origin, results = Origin(share_of(stated, max(1, clients))), []
     for at, action, first, last in steps:
-        before = len(began)
+        admitted = 0
         for load in range(first, last + 1):
-            if action == "begin" and origin.admits(at):
-                began[load] = origin.begin(load, str(load), at, OVERDUE_SECONDS).began
-            elif action == "begin":
+            if action != "begin":
+                origin.free(load, at)
+            elif origin.admits(at):
+                origin.begin(load, str(load), at, OVERDUE_SECONDS)
+                admitted += 1
+            else:
                 origin.hold_back(str(load), True, at)
-            elif load in began:
-                seconds = at - began[load]
-                origin.end(load, at, seconds, action == "return", seconds >= SLOW_FAILURE_SECONDS)
-        limit = None if origin.limit(at) == inf else round(origin.limit(at), 8)
+        limit = None if origin.share == inf else round(origin.share, 8)
         step = {"at": at, "do": action, "first": first, "last": last}
-        results.append(step | {"admitted": len(began) - before, "limit": limit})
-    settings = {"max_concurrent_loads": stated, "loading_clients": clients, "load_brake": has_brake}
-    return {"name": name, **settings, "steps": results}
+        results.append(step | {"admitted": admitted, "limit": limit})
+    return {"name": name, "max_concurrent_loads": stated, "loading_clients": clients, "steps": results}
 
 
 def files() -> dict[Path, str]:

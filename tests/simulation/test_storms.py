@@ -26,8 +26,6 @@ class Service:
 
     def __init__(self, world: World, seed: int, keys: int, deadline: float) -> None:
         self.query_seconds = 0.2
-        self.nests = False
-        """Whether each loader first reads another key, without marking that read."""
         self._world = world
         self._random = Random(seed)
         self._keys = keys
@@ -46,25 +44,23 @@ class Service:
     async def _request(self, key: str) -> bool:
         with suppress(TimeoutError):
             async with asyncio.timeout(self._deadline):
-                await self._read(key, nests=self.nests)
+                await self._read(key)
                 return True
         return False
 
-    async def _read(self, key: str, *, nests: bool) -> None:
+    async def _read(self, key: str) -> None:
         pause = STEP_SECONDS
         while True:
             found = await self._execute(Get(key, lease=TO_LOAD))
             if isinstance(found, GetResult) and found.lease is not None:
-                return await self._load(key, found.lease.token, nests=nests)
+                return await self._load(key, found.lease.token)
             if isinstance(found, GetResult) and found.outcome is GetOutcome.HIT:
                 return None
             await asyncio.sleep(pause := 2 * pause)
 
-    async def _load(self, key: str, token: bytes, *, nests: bool) -> None:
+    async def _load(self, key: str, token: bytes) -> None:
         end: Operation = Release(key, token)
         try:
-            if nests:
-                await self._read(f"{key}:author", nests=False)
             await self._query()
             end = Set(key, b"row", lease_token=token)
         finally:
@@ -94,32 +90,16 @@ async def share_served(earlier: list[asyncio.Task[bool]], last: list[asyncio.Tas
     return sum(await asyncio.gather(*last)) / len(last)
 
 
-@pytest.mark.parametrize(
-    ("seed", "has_brake"),
-    [
-        (1, True),
-        (1, False),
-        *(pytest.param(seed, True, marks=pytest.mark.simulation) for seed in range(2, 21)),
-    ],
-)
-def test_a_cold_start_with_failovers_ends_only_with_the_brake(seed: int, has_brake: bool) -> None:
+def test_without_a_limit_a_cold_start_does_not_end() -> None:
     async def story() -> float:
-        world = World(seed, 3, namespaces=Namespaces(NamespacePolicy(has_brake=has_brake)))
+        world = World(1, 3)
         await world.until_whole(30)
-        service = Service(world, seed, keys=150, deadline=2)
-        requests = await service.serve(10)
-        for name in ("n1", "n2"):
-            world.crash(name)
-            requests += await service.serve(5)
-            world.start(name)
-            requests += await service.serve(10)
-        requests += await service.serve(90)  # With the brake, the seeds need 30 to 70 s.
-        served = await share_served(requests, await service.serve(5))
+        service = Service(world, 1, keys=150, deadline=2)
+        served = await share_served(await service.serve(60), await service.serve(5))
         world.stop()
         return served
 
-    served = run(story())
-    assert served == 1 if has_brake else served < 0.2
+    assert run(story()) < 0.2
 
 
 @pytest.mark.parametrize(
@@ -143,21 +123,3 @@ def test_a_stated_limit_holds_through_failovers(seed: int) -> None:
         world.stop()
 
     run(story())
-
-
-def test_nested_loads_that_are_not_marked_do_not_starve_their_namespace() -> None:
-    async def story() -> float:
-        world = World(1, 1, namespaces=Namespaces(NamespacePolicy(has_brake=True)))
-        await world.until_whole(30)
-        service = Service(world, 1, keys=1_000_000, deadline=8)
-        service.nests, service.query_seconds = True, 100
-        requests = await service.serve(15)
-        node = world.nodes["n1"].node
-        assert node.shard.leases.origins.of("post:").rule.is_braking(node.now_ms() / 1_000)
-        service.query_seconds = 0
-        requests += await service.serve(70)
-        served = await share_served(requests, await service.serve(5))
-        world.stop()
-        return served
-
-    assert run(story()) == 1

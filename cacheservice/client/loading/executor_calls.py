@@ -21,8 +21,8 @@ from cacheservice.v1.cluster_pb2 import Topology
 
 
 def track_executor_calls(topology: Topology) -> None:
-    """Makes the running loop maintain `Flight.executor_calls`, if the nodes have a limit or a brake."""
-    if not any(origin.max_concurrent_loads or origin.load_brake for origin in topology.origins):
+    """Makes the running loop maintain `Flight.executor_calls`, if the nodes have a limit."""
+    if not any(origin.max_concurrent_loads for origin in topology.origins):
         return
     loop: Any = asyncio.get_running_loop()
     if getattr(loop.run_in_executor, "func", None) is not _run_in_executor:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 import os
 
 from cacheservice.client.cluster.placement import is_in_ring
-from cacheservice.client.loading.load import SLOW_FAILURE_SECONDS, Flight
-from cacheservice.errors import format_key
+from cacheservice.client.loading.load import Flight
 from cacheservice.keys import namespace_of
-from cacheservice.origin import Brake, Origin, share_of
+from cacheservice.origin import Origin, share_of
 from cacheservice.rpc.channel import real_time
 from cacheservice.v1.cluster_pb2 import OriginSettings, Topology
-
-_log = logging.getLogger(__name__)
 
 
 class OutageOrigins:
@@ -27,16 +23,15 @@ class OutageOrigins:
     def of(self, key: str, topology: Topology) -> Origin | None:
         """Returns the key's origin, with this client's share by the last `topology`; None without limits."""
         settings = _settings_of(namespace_of(key), topology)
-        if not (settings.max_concurrent_loads or settings.load_brake):
+        if not settings.max_concurrent_loads:
             return None
         if self._process != os.getpid():
             self._origins, self._process = {}, os.getpid()
         # A node counts only the clients that call it, which with routing="proxy" are a part of them.
         nodes = 1 if self._is_direct else sum(map(is_in_ring, topology.members))
         share = share_of(settings.max_concurrent_loads, max(1, topology.loading_clients * nodes))
-        origin = self._origins.setdefault(settings.name, Origin(share, False, real_time()))
+        origin = self._origins.setdefault(settings.name, Origin(share))
         origin.share = share
-        origin.brake = (origin.brake or Brake(real_time())) if settings.load_brake else None
         return origin
 
 
@@ -53,15 +48,7 @@ def _settings_of(namespace: str, topology: Topology) -> OriginSettings:
 
 
 def free_place(flight: Flight) -> None:
-    """Tells the load's origin, if it has a place there, how the load has ended. It is idempotent."""
+    """Frees the load's place at its origin, if it has one. It is idempotent."""
     origin, flight.origin = flight.origin, None
-    if origin is None:
-        return
-    now, seconds = real_time(), flight.seconds() - flight.waited
-    was_braking = origin.is_braking(now)
-    origin.end(flight.tick, now, seconds, flight.has_returned, seconds >= SLOW_FAILURE_SECONDS)
-    if origin.is_braking(now) and not was_braking:
-        _log.warning(
-            "braking the origin of %s: the cache does not respond, and loads keep failing slowly",
-            format_key(namespace_of(flight.key)),
-        )
+    if origin is not None:
+        origin.free(flight.tick, real_time())

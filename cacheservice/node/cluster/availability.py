@@ -43,7 +43,6 @@ class Cause(StrEnum):
     AWAITED = "a-node-is-awaited"
     EXCLUDED = "a-node-is-excluded"
     INVALIDATIONS = "invalidations-hold-up-a-node"
-    BRAKING = "the-brake-limits-loads"
     AT_LIMIT = "an-origin-is-at-its-limit"
     PILING_UP = "loads-pile-up"
     NAMESPACE_FULL = "a-namespace-is-full"
@@ -138,8 +137,6 @@ class Facts:
     """The namespaces that never evict, and have entries here for which a replica has no room."""
     evicted: frozenset[str] = frozenset()
     """The colocated namespaces whose entries without a time to live were evicted within EVICTED_HOURS."""
-    braking: frozenset[str] = frozenset()
-    """The origins whose brake limits the loads here."""
     at_limit: frozenset[str] = frozenset()
     """The origins whose queue for max_concurrent_loads has stood lately."""
     piling_up: frozenset[str] = frozenset()
@@ -385,12 +382,6 @@ def _busy_origins(facts: Facts) -> Iterator[Problem]:
         names = format_names(name or "the default origin" for name in origins)
         return "loads" if origins == {""} else f"loads from {names}"
 
-    if facts.braking:
-        yield Problem(
-            Cause.BRAKING,
-            f"braking {loads(facts.braking)}, because they keep failing slowly",
-            "check whether the database is slow or down; the brake lifts itself a minute after it keeps up",
-        )
     if facts.at_limit:
         yield Problem(
             Cause.AT_LIMIT,

@@ -56,7 +56,7 @@ from cacheservice.node.shard.load_limits import LoadLimit
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.origins import Origins
 from cacheservice.node.shard.tombstones import RangeTombstones
-from cacheservice.origin import Place
+from cacheservice.origin import AT_LIMIT, Place
 
 MAX_FAILURE_BYTES = 4 << 20
 """Memory limit in bytes for each of the tables of unstored and of held-back loads."""
@@ -220,7 +220,7 @@ class Leases:
     ) -> None:
         """`next_version` returns a version above all that were ever written here."""
         self.stats = LeaseStats()
-        self.origins = Origins(namespaces, clock.now_ms() / 1_000)
+        self.origins = Origins(namespaces)
         self.may_exist = False
         """False if no key has a lease or an unstored load, so that writes need not be reported."""
         self._clock = clock
@@ -351,7 +351,7 @@ class Leases:
         if not policy.max_concurrent_loads:
             return None
         origin, seconds = self.origins.of(key), now / 1_000
-        at_limit = LoadFailure(origin.rule.reason(seconds), MIN_RETRY_MS, may_wait=True)
+        at_limit = LoadFailure(AT_LIMIT, MIN_RETRY_MS, may_wait=True)
         if any(load.is_tokenless and load.expires_at <= now for load in held.loads):
             return at_limit if origin.rule.queue_stands(seconds) else None
         if len(held.running(now)) > origin.rule.share / 2:
@@ -373,7 +373,7 @@ class Leases:
             is_new = not has_entry and (not ticket or key not in self._delayed.rows)
             stands = origin.hold_back(key, query, is_new, seconds)
             retry_ms = self._random.randint(pause_ms // 2, pause_ms)
-            failure = LoadFailure(origin.rule.reason(seconds), retry_ms, True, stands)
+            failure = LoadFailure(AT_LIMIT, retry_ms, True, stands)
         elif limit is not None and not wanted & JOINS_QUERY and (wait_ms := limit.wait_ms(now, query)):
             failure = LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
         else:

@@ -58,11 +58,9 @@ class NamespacePolicy:
     slow_failure_ms: int = 500
     """Duration from which a failed load counts as slow."""
     origin: str = ""
-    """Name of the database or service that the values come from. Its namespaces agree on the next two."""
+    """Name of the database or service that the values come from. Its namespaces agree on its limit."""
     max_concurrent_loads: int = 0
     """Maximum number of the origin's loads at a time, on all nodes together."""
-    has_brake: bool = False
-    """Whether fewer of its loads may run at a time while nearly all fail slowly."""
     max_loads_per_second: float = 0
     """Maximum number of loads that callers may begin in a second, on all nodes together."""
     load_wait_ms: int = 0

@@ -23,10 +23,10 @@ class NodeOrigin:
     A place is named by the token of its lease, and outlasts the lease if the key is written.
     """
 
-    def __init__(self, policy: NamespacePolicy, now: float) -> None:
+    def __init__(self, policy: NamespacePolicy) -> None:
         self.stated_limit = policy.max_concurrent_loads
         """For all nodes together; 0 for none."""
-        self.rule = Origin(share_of(self.stated_limit, 1), policy.has_brake, now)
+        self.rule = Origin(share_of(self.stated_limit, 1))
         self.namespaces: list[str] = []
         """Those with settings of their own; "" stands for all others."""
         self.concurrency = Concurrency()
@@ -50,7 +50,7 @@ class NodeOrigin:
     def has_spare_place(self, now: float) -> bool:
         """Whether a load that nobody needs may run."""
         rule = self.rule
-        return rule.admits(now) and 2 * rule.running(now) < rule.share and not rule.is_braking(now)
+        return rule.admits(now) and 2 * rule.running(now) < rule.share
 
     def hold_back(self, key: str, query: int, is_new: bool, now: float) -> bool:
         """Like `Origin.hold_back`. A query is one caller."""
@@ -72,7 +72,7 @@ class NodeOrigin:
         return place
 
     def end(self, token: bytes, now: float, seconds: float, has_returned: bool, is_slow: bool) -> None:
-        self.rule.end(token, now, seconds, has_returned, is_slow)
+        self.rule.free(token, now)
         if has_returned or not is_slow:
             self.concurrency.ended(seconds)
         if has_returned and not is_slow:
@@ -116,11 +116,11 @@ class NodeOrigin:
 class Origins:
     """The origins that the settings name. That of the top level is called ""."""
 
-    def __init__(self, namespaces: Namespaces, now: float) -> None:
+    def __init__(self, namespaces: Namespaces) -> None:
         self.by_name: dict[str, NodeOrigin] = {}
         self._namespaces = namespaces
         for namespace, policy in [("", namespaces.default), *namespaces.by_name.items()]:
-            self.by_name.setdefault(policy.origin, NodeOrigin(policy, now)).namespaces.append(namespace)
+            self.by_name.setdefault(policy.origin, NodeOrigin(policy)).namespaces.append(namespace)
 
     def of(self, key: str) -> NodeOrigin:
         return self.by_name[self._namespaces.of(key).origin]

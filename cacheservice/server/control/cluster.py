@@ -39,7 +39,6 @@ class ClusterServicer:
                 name=name,
                 namespaces=origin.namespaces if name else [],
                 max_concurrent_loads=origin.stated_limit,
-                load_brake=origin.rule.brake is not None,
             )
             for name, origin in node.shard.leases.origins.by_name.items()
         ]

@@ -359,7 +359,7 @@ class NodeMetrics:
         series.counter(
             "cacheservice.load.delayed",
             "{load}",
-            "Loads that had to wait because of max_concurrent_loads, max_loads_per_second or the brake.",
+            "Loads that had to wait because of max_concurrent_loads or max_loads_per_second.",
             leases.stats.delayed,
         )
         origins, now = leases.origins, self._node.now_ms() / 1_000
@@ -374,12 +374,6 @@ class NodeMetrics:
             "{origin}",
             "Origins whose queue for max_concurrent_loads has stood within the last minute.",
             len(origins.where(lambda origin: origin.is_at_limit(now))),
-        )
-        series.gauge(
-            "cacheservice.load.braking",
-            "{origin}",
-            "Origins whose brake lets fewer loads run at a time, because they keep failing slowly.",
-            len(origins.where(lambda origin: origin.rule.is_braking(now))),
         )
         series.counter(
             "cacheservice.load.provisional",

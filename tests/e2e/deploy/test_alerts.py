@@ -122,7 +122,6 @@ SCENARIOS = {
     "slow replicas": Scenario({"cacheservice_replication_failures_total": "0+120x60"}, "ReplicationFails"),
     "the database fails": Scenario({"cacheservice_load_failed_total": "0+120x60"}, "LoadsFail"),
     "loads keep queueing": Scenario({"cacheservice_load_at_limit": "1x60"}, "OriginAtLimit"),
-    "the database stays overloaded": Scenario({"cacheservice_load_braking": "1x60"}, "Braking"),
     "a wrong clock": Scenario({"cacheservice_clock_jumps_total": "0x28 1 1"}, "ClockWrong"),
     "the journal fails": Scenario({"cacheservice_journal_failing": "1x60"}, "JournalFails"),
     "the journal fails between scrapes": Scenario(

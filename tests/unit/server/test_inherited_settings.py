@@ -10,7 +10,7 @@ import pytest
 from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.node.regions.modes import RegionMode, mode_of
 from cacheservice.server.config import InheritedSettings, Settings
-from cacheservice.server.from_settings import namespaces_of
+from cacheservice.server.from_settings import log_removed_settings, namespaces_of
 from cacheservice.server.regions.settings import log_inherited_regions
 
 REGIONS = {"region": "eu", "regions_default": "copy"}
@@ -130,7 +130,6 @@ def test_namespaces_share_the_settings_of_their_origin() -> None:
 @pytest.mark.parametrize(
     ("given", "error"),
     [
-        ({"a": {"load_brake": True}}, "set namespaces.a.origin too"),
         ({name: {"origin": "x", "max_concurrent_loads": len(name)} for name in ("a", "bb")}, "got 1 and 2"),
         ({f"n{number}": {"max_concurrent_loads": 1} for number in range(33)}, "at most 32 origins"),
     ],
@@ -138,3 +137,15 @@ def test_namespaces_share_the_settings_of_their_origin() -> None:
 def test_unclear_origins_are_refused(given: dict[str, Any], error: str) -> None:
     with pytest.raises(ValueError, match=error):
         Settings.model_validate({"max_concurrent_loads": 9, "namespaces": given})
+
+
+@pytest.mark.parametrize("given", [{"load_brake": True}, {"namespaces": {"a": {"load_brake": True}}}])
+def test_the_removed_brake_is_accepted_with_a_warning(
+    given: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    log_removed_settings(Settings(load_brake=False))
+    assert not caplog.text
+    settings = Settings.model_validate(given | {"max_concurrent_loads": 5})
+    log_removed_settings(settings)
+    assert "load_brake has no effect" in caplog.text
+    assert (settings.namespace("a").origin, settings.namespace("a").max_concurrent_loads) == ("", 5)

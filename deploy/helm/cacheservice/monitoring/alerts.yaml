@@ -203,16 +203,6 @@ groups:
           description: Reads that miss wait or fail. The database is slow, or the limit is too low. `cacheservice status` names the origins.
           runbook_url: docs/operations/runbook.md#an-origin-is-at-its-limit
 
-      # A brake stays for a minute after it was last needed, so an ordinary cold start ends within this time.
-      - alert: CacheserviceBraking
-        expr: max by (job) (max_over_time(cacheservice_load_braking{job=~".*cacheservice.*"}[2m])) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: The brake limits loads, because they keep failing slowly
-          description: The database is overloaded or hangs, and reads that miss wait or fail. `cacheservice status` names the origins.
-          runbook_url: docs/operations/runbook.md#the-brake-limits-loads
-
       # `increase` misses what a series begins with, and what a restarted process counted before its first scrape.
       - alert: CacheserviceStaleHits
         expr: >

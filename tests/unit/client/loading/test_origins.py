@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-from collections.abc import AsyncIterator
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from contextvars import Context
@@ -20,45 +20,19 @@ from cacheservice.client.client import ClientHost
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.errors import OriginBusy
-from cacheservice.explain.key import describe_key
 from cacheservice.explain.loads import concurrent_loads
-from cacheservice.origin import AT_LIMIT, BRAKING, WINDOW_LOADS
+from cacheservice.origin import AT_LIMIT
 from cacheservice.testing import LocalCluster
-from cacheservice.v1 import explain_pb2
 from cacheservice.v1.admin_pb2 import StatsRequest, StatusRequest
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
-from cacheservice.v1.explain_pb2_grpc import ExplainServiceStub
 from tests.steady_time import SteadyTime
 from tests.stubs import cache_stub
 from tests.unit.client.conftest import Connect
 from tests.unit.client.origin import Origin
 from tests.unit.server.serving import channel_to
-from tests.unit.server.telemetry.fetching import fetch
 from tests.waiting import until
 
 PAGE = [f"post:{number}" for number in range(30)]
-
-
-async def lose_loads(cache: Client, time: SteadyTime) -> None:
-    """Leaves one place."""
-    origin = Origin()
-    origin.may_go_on.clear()
-    loads = asyncio.gather(
-        *(cache.get_or_load(f"post:lost{number}", origin.load) for number in range(WINDOW_LOADS)),
-        return_exceptions=True,
-    )
-    await origin.has_been_called(WINDOW_LOADS)
-    time.advance(1)
-    origin.error = TimeoutError()
-    origin.may_go_on.set()
-    await loads
-
-
-@pytest.fixture
-async def braked(connect: Connect, steady_time: SteadyTime) -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(1, load_brake=True, http_listen="127.0.0.1:0") as cluster:
-        await lose_loads(await connect(cluster.addresses), steady_time)
-        yield cluster
 
 
 @pytest.fixture
@@ -70,10 +44,8 @@ def client_time(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> Ste
 
 @pytest.fixture
 async def cut_off(connect: Connect, client_time: SteadyTime) -> Client:
-    """A client that reaches no node, and brakes."""
-    cache = await after_nodes_have_gone(connect, "direct", load_brake=True)
-    await lose_loads(cache, client_time)
-    return cache
+    """A client that reaches no node, and has one place."""
+    return await after_nodes_have_gone(connect, "direct", max_concurrent_loads=1)
 
 
 async def after_nodes_have_gone(connect: Connect, routing: str, **settings: Any) -> Client:
@@ -91,30 +63,20 @@ async def with_settings(connect: Connect, stack: AsyncExitStack, **settings: Any
     return cache
 
 
-async def test_operators_are_told_of_the_brake(
-    braked: LocalCluster, stack: AsyncExitStack, steady_time: SteadyTime
-) -> None:
-    server = braked.servers["n1"]
-    channel = await channel_to(stack, server)
-    explained = await ExplainServiceStub(channel).Explain(explain_pb2.ExplainRequest(key="post:1"))
-    assert "keep failing slowly, so the brake lets only 1 run" in describe_key(explained)["state"]
-    assert "cacheservice_load_braking 1" in (await fetch(server.http_port, "/metrics")).text
-    steady_time.advance(1)
-    status = await AdminServiceStub(channel).Status(StatusRequest())
-    assert status.warnings[0].reason == "braking loads, because they keep failing slowly"
-
-
 async def test_a_nested_load_that_is_not_marked_gets_the_overdue_place(
-    braked: LocalCluster, connect: Connect, steady_time: SteadyTime
+    connect: Connect, stack: AsyncExitStack, steady_time: SteadyTime
 ) -> None:
-    cache, origin = await connect(braked.addresses), Origin(**{"post:inner": b"v"})
+    cache, origin = (
+        await with_settings(connect, stack, max_concurrent_loads=1),
+        Origin(**{"post:inner": b"v"}),
+    )
 
     def unmarked(wait: float | None) -> asyncio.Task[bytes | None]:
         return asyncio.create_task(cache.get_or_load("post:inner", origin.load, wait=wait), context=Context())
 
     async def outer(_: str) -> bytes | None:
         await cache.get_or_load("post:marked", origin.load, wait=0)
-        with pytest.raises(OriginBusy, match=BRAKING):
+        with pytest.raises(OriginBusy, match=re.escape(AT_LIMIT)):
             await unmarked(0)
         steady_time.advance(10)
         return await unmarked(None)
@@ -128,7 +90,7 @@ async def test_a_batch_takes_one_place_in_an_outage(cut_off: Client) -> None:
     first = asyncio.create_task(cut_off.get_or_load_many(PAGE[:10], origin.load_many))
     await origin.has_been_called(1)
     second = asyncio.create_task(cut_off.get_or_load_many(PAGE[10:], origin.load_many))
-    with pytest.raises(OriginBusy, match=f"the cache does not respond, and {BRAKING}"):
+    with pytest.raises(OriginBusy, match="the cache does not respond, and too many"):
         await cut_off.get_or_load("post:other", origin.load, wait=0.01)
     origin.may_go_on.set()
     await asyncio.gather(first, second)
@@ -291,20 +253,20 @@ async def test_a_cancelled_loaders_thread_does_not_queue_behind_its_own_place(
     assert nested == [b"v"]
 
 
-@pytest.mark.parametrize("has_brake", [False, True])
+@pytest.mark.parametrize("limit", [0, 1])
 async def test_the_loop_is_changed_only_if_places_count(
-    connect: Connect, stack: AsyncExitStack, has_brake: bool
+    connect: Connect, stack: AsyncExitStack, limit: int
 ) -> None:
-    cache, loop = await with_settings(connect, stack, load_brake=has_brake), asyncio.get_running_loop()
+    cache, loop = await with_settings(connect, stack, max_concurrent_loads=limit), asyncio.get_running_loop()
     before = loop.run_in_executor
     await cache.get_or_load("a", Origin().load)
-    assert (loop.run_in_executor != before) == has_brake
+    assert (loop.run_in_executor != before) == bool(limit)
 
 
 async def test_the_loop_sees_a_loaders_functions_as_they_are(
     connect: Connect, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cache, loop = await with_settings(connect, stack, load_brake=True), asyncio.get_running_loop()
+    cache, loop = await with_settings(connect, stack, max_concurrent_loads=1), asyncio.get_running_loop()
 
     async def load(_: str) -> None:
         seen: Any = partial(loop.run_in_executor, None)

@@ -1,8 +1,7 @@
-"""The places of a shard's origins: who holds one, who waits for one, and what the brake counts."""
+"""The places of a shard's origins: who holds one, and who waits for one."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -28,42 +27,11 @@ from cacheservice.node.operations import (
 from cacheservice.node.shard import reading
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.origins import Origins
-from cacheservice.origin import AT_LIMIT, BRAKING, LIFT_SECONDS, WINDOW_LOADS
+from cacheservice.origin import AT_LIMIT
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.leasing import LEASE_MS, POLICY, Fixture
 
-BRAKED = replace(POLICY, has_brake=True)
-End = Callable[[str, bytes], list[Operation]]
-KEYS = [f"post:{number}" for number in range(WINDOW_LOADS)]
-LOST: dict[str, End] = {
-    "timed out": lambda key, token: [Release(key, token, "timeout")],
-    "cancelled": lambda key, token: [Release(key, token)],
-    "ended after its caller": lambda key, token: [
-        Release(key, token, still_loading=True),
-        Release(key, token),
-    ],
-    "never heard of again": lambda *_: [],
-}
-NOT_LOST: dict[str, End] = {
-    "stored": lambda key, token: [Set(key, b"v", lease_token=token)],
-    "absent": lambda key, token: [Set(key, b"", absent=True, lease_token=token)],
-    "invalidated": lambda key, token: [Delete(key), Set(key, b"v", lease_token=token)],
-    "too large": lambda key, token: [Release(key, token, too_large=True)],
-    "refused by cache_if": lambda key, token: [Release(key, token, not_cacheable="no")],
-    "stored without the token": lambda key, _: [Set(key, b"v")],
-    "failed after waiting for others": lambda key, token: [Release(key, token, "404", waited_ms=1_900)],
-    "overdue, but renewed": lambda key, token: [Renew(key, token)],
-}
-
-
-def load_slowly(at: Fixture, end: End = LOST["cancelled"]) -> Fixture:
-    tokens = {key: at.token(key) for key in KEYS}
-    at.clock.advance(2_000)
-    for key, token in tokens.items():
-        for operation in end(key, token):
-            at.do(operation)
-    at.clock.advance(LEASE_MS - 2_000)
-    return at
+KEYS = [f"post:{number}" for number in range(20)]
 
 
 def admitted(at: Fixture, name: str = "post:new", flags: int = 0) -> int:
@@ -82,46 +50,14 @@ def finds_standing_queue(at: Fixture, key: str, ticket: int = 0) -> bool:
     return failure.queue_stands
 
 
-@pytest.fixture(params=["stated", "braked"])
-def single(request: pytest.FixtureRequest) -> Fixture:
+@pytest.fixture
+def single() -> Fixture:
     """A shard with one place."""
-    return limited(1) if request.param == "stated" else load_slowly(Fixture(BRAKED))
-
-
-@pytest.mark.parametrize("end", LOST)
-def test_lost_loads_engage_the_brake(end: str) -> None:
-    assert admitted(load_slowly(Fixture(BRAKED), LOST[end])) == 1
-
-
-@pytest.mark.parametrize("end", NOT_LOST)
-def test_other_slow_loads_set_no_limit(end: str) -> None:
-    assert admitted(load_slowly(Fixture(BRAKED), NOT_LOST[end])) == 10
+    return limited(1)
 
 
 def test_by_default_nothing_is_held_back() -> None:
-    assert admitted(load_slowly(Fixture())) == 10
-
-
-@pytest.mark.parametrize("end", ["stored", "absent", "invalidated", "too large", "refused by cache_if"])
-def test_a_loader_that_returns_raises_the_brakes_limit(end: str) -> None:
-    at = load_slowly(Fixture(BRAKED))
-    for operation in NOT_LOST[end]("post:a", at.token("post:a")):
-        at.do(operation)
-    assert admitted(at) == 2
-
-
-def test_a_success_restores_twice_the_usual_concurrency() -> None:
-    at = Fixture(BRAKED)
-    for turn in range(4):  # Four at a time for 8 s, and then none for 3 s: about 2.9.
-        tokens = {key: at.token(key) for key in [f"usual:{turn}:{number}" for number in range(4)]}
-        at.clock.advance(2_000)
-        for key, token in tokens.items():
-            at.do(Set(key, b"v", lease_token=token))
-    at.set(lease_token=at.token())
-    token = load_slowly(at).token("post:a")
-    assert admitted(at) == 0
-    at.do(Set("post:a", b"v", lease_token=token))
-    assert admitted(at) == 6
+    assert admitted(Fixture()) == 10
 
 
 def test_a_caller_that_is_held_back_gets_the_old_value_or_the_reason(single: Fixture) -> None:
@@ -132,7 +68,7 @@ def test_a_caller_that_is_held_back_gets_the_old_value_or_the_reason(single: Fix
     assert (old.outcome, old.value, old.lease) == (GetOutcome.STALE, b"old", None)
     assert missing.is_held_back
     assert missing.load_failure is not None
-    assert missing.load_failure.error in (AT_LIMIT, BRAKING)
+    assert missing.load_failure.error == AT_LIMIT
 
 
 def test_a_queue_stands_once_it_is_long_and_has_lasted() -> None:
@@ -250,30 +186,18 @@ def test_a_query_is_admitted_whole_or_not_at_all(single: Fixture) -> None:
         assert [admitted(at, f"post:{query}-", query << QUERY_SHIFT) for query in (1, 2)] == [10, 0]
 
 
-def test_a_lost_query_is_one_lost_load() -> None:
-    at = Fixture(BRAKED)
-    leases = {key: reading.get(at.shard, Get(key, lease=TO_LOAD | 7 << QUERY_SHIFT)).lease for key in KEYS}
-    at.clock.advance(2_000)
-    for key, lease in leases.items():
-        assert lease is not None
-        at.do(Release(key, lease.token, "timeout"))
-    assert admitted(at) == 10
-
-
-def test_an_unused_brake_is_lifted() -> None:
-    at = load_slowly(Fixture(BRAKED))
-    assert admitted(at) == 1
-    at.clock.advance(LIFT_SECONDS * 1_000 + LEASE_MS)
-    at.shard.leases.maintain()
-    assert at.shard.budgets.by_resource["delayed loads"].total == 0
-    assert admitted(at) == 10
+def test_loads_that_were_held_back_are_forgotten(single: Fixture) -> None:
+    assert admitted(single) == 1
+    single.clock.advance(LEASE_MS)
+    single.shard.leases.maintain()
+    assert single.shard.budgets.by_resource["delayed loads"].total == 0
 
 
 def shares(limit: int, weights: list[int], colocated: tuple[str, ...] = ()) -> list[float]:
     members = [RingMember(f"n{n}", weight=it, colocated=colocated) for n, it in enumerate(weights)]
     ring, found = Ring(members, 1), []
     for member in members:
-        origins = Origins(Namespaces(replace(POLICY, max_concurrent_loads=limit)), 0)
+        origins = Origins(Namespaces(replace(POLICY, max_concurrent_loads=limit)))
         origins.ring_changed(ring, member.node_id)
         found.append(origins.of("a").rule.share)
     return found
