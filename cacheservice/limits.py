@@ -12,6 +12,8 @@ MAX_INVALIDATED_TAGS: Final = 1_000
 """Maximum number of tags in one invalidation."""
 SHORT_LEASE_MS: Final = 1_000
 """Maximum length of a lease that was requested with `short_first`, until it is renewed."""
+PERMIT_MS: Final = 2_500
+"""How long the load of a client library keeps its permit without a renewal."""
 MAX_FLUSH_SECONDS: Final = 3_600
 """Maximum duration of a gradual flush. The minimum is one second."""
 MAX_BATCH: Final = 10_000

@@ -14,8 +14,8 @@ from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import (
     BLANK_TICKET,
     JOINS_QUERY,
+    NEEDS_NO_PERMIT,
     QUERY_SHIFT,
-    UNBRAKED,
     AwaitedLoad,
     Get,
     GetResult,
@@ -120,7 +120,9 @@ class LeaseWaits:
         namespaces, origins = set(map(namespace_of, leased)), set(map(origin_of, leased))
         # Another namespace of the origin shares the query's place, but has its own max_loads_per_second.
         joining = {
-            row: _next_read(read, result, JOINS_QUERY if namespace_of(read.key) in namespaces else UNBRAKED)
+            row: _next_read(
+                read, result, JOINS_QUERY if namespace_of(read.key) in namespaces else NEEDS_NO_PERMIT
+            )
             for row, read, result in _awaited(reads, results)
             if result.is_held_back and read.lease >> QUERY_SHIFT and origin_of(read.key) in origins
         }

@@ -104,11 +104,11 @@ class KeyServicer:
         return execute_one(self._gateway, context, read, _ENCODE_GET, wait_ms)
 
     def GetOrLease(self, request: Any, context: Context) -> Any:
+        gateway = self._gateway
         if isinstance(request, Get):
             decode.key_(request.key)
         else:
-            request = decode.get_or_lease(request)
-        gateway = self._gateway
+            request = decode.get_or_lease(request, gateway.origin_of)
         results = gateway.get_or_lease(caller_of(gateway, context), request, time_left_ms(context))
         return _now_or_later(results, _ENCODE_GET_OR_LEASE)
 

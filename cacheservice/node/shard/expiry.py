@@ -24,13 +24,17 @@ def new_entry(
     tags: tuple[str, ...] = (),
     stale_if_error_ms: int = 0,
     absent: bool = False,
+    token: bytes = b"",
 ) -> Entry:
     """Returns the entry for a value that is written now; the arguments are those of Set."""
-    expires, stale_ms, stale_if_error_ms = expiry_times(shard, key, ttl_ms, stale_ms, now, stale_if_error_ms)
+    expires, stale_ms = expiry_times(shard, key, ttl_ms, stale_ms, now)
+    if shard.leases.may_exist:
+        implicit_ms = 0 if token else implicit_load_ms(shard, key)
+        load_ms = load_ms or implicit_ms
+        if not stale_if_error_ms and (implicit_ms or shard.leases.is_load(key, token)):
+            stale_if_error_ms = shard.namespaces.of(key).fallback_ms
     if absent:
         stale_ms = stale_if_error_ms = 0
-    if not load_ms and shard.leases.may_exist:
-        load_ms = implicit_load_ms(shard, key)
     return Entry(value, version, now, expires, stale_ms, load_ms, tags, stale_if_error_ms, absent)
 
 
@@ -58,16 +62,13 @@ def next_head(
     return head
 
 
-def expiry_times(
-    shard: Shard, key: str, ttl_ms: int, stale_ms: int, now: int, stale_if_error_ms: int = 0
-) -> tuple[int, int, int]:
-    """Applies the namespace's policy to a write; returns (expiry time, stale_ms, stale_if_error_ms)."""
+def expiry_times(shard: Shard, key: str, ttl_ms: int, stale_ms: int, now: int) -> tuple[int, int]:
+    """Applies the namespace's policy to a write; returns (expiry time, stale_ms)."""
     if not shard.has_no_expiry_policy:
         policy = shard.namespaces.of(key)
         ttl_ms = policy.ttl_ms(ttl_ms, shard.random.random())
         stale_ms = stale_ms or policy.stale_ms
-        stale_if_error_ms = stale_if_error_ms or policy.stale_if_error_ms
-    return now + ttl_ms if ttl_ms else 0, stale_ms, stale_if_error_ms
+    return now + ttl_ms if ttl_ms else 0, stale_ms
 
 
 def limit_to_window(shard: Shard, key: str, entry: Entry, token: bytes = b"") -> None:

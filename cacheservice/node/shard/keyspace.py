@@ -148,7 +148,9 @@ class Keyspace:
                 head.stale_ms = self._shard.namespaces.of(key).stale_ms
         else:
             times = expiry.expiry_times(self._shard, key, min(ttl_ms, _MAX_TTL_MS), 0, self.now)
-            head.expires, head.stale_ms, head.stale_if_error_ms = times
+            head.expires, head.stale_ms = times
+            if head.load_ms:
+                head.stale_if_error_ms = self._shard.namespaces.of(key).fallback_ms
         may_be_lock = ttl_ms and exact and not head.load_ms
         if not may_be_lock:
             expiry.limit_to_window(self._shard, key, head)

@@ -33,18 +33,19 @@ from random import Random
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.limits import SHORT_LEASE_MS
+from cacheservice.limits import PERMIT_MS, SHORT_LEASE_MS
 from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.operations import (
     BLANK_TICKET,
     CANNOT_WAIT,
     EXCLUSIVE,
     JOINS_QUERY,
+    NEEDS_NO_PERMIT,
     QUERY_SHIFT,
     SHORT_FIRST,
     TOKENLESS,
-    UNBRAKED,
     AwaitedLoad,
+    ErrorKind,
     GetOutcome,
     GetResult,
     Lease,
@@ -103,7 +104,7 @@ LATE_MS = 600_000
 EXPIRATIONS_PER_STEP = 40
 """Maximum number of rows that one call of `maintain` drops."""
 
-_WITHOUT_PLACE: Final = EXCLUSIVE | UNBRAKED | JOINS_QUERY
+_WITHOUT_PLACE: Final = EXCLUSIVE | NEEDS_NO_PERMIT | JOINS_QUERY
 _TOKEN_VERSION_BYTES: Final = 8
 _TOKEN_RANDOM_BITS: Final = 64
 
@@ -146,6 +147,8 @@ class _Load:
         """Whether the key was deleted since. An invalidated tag or prefix shows only when the load ends."""
         self.place: Place | None = None
         """Its place at its origin, until the loader has ended."""
+        self.permit_ms = 0
+        """How long it keeps that place without a word from its caller; 0 if no word may come."""
 
 
 class _KeyLoads:
@@ -176,6 +179,8 @@ class UnstoredLoads:
         self.failures = 0
         """Number of failures in a row, up to the latest load."""
         self.slow_failures = 0
+        self.is_outage = False
+        """Whether the latest failure was one, so that callers may get an old value for it."""
         self.failed_number = 0
         """The number of the latest load if it has failed; otherwise 0."""
         self.reserved_until = 0
@@ -322,13 +327,15 @@ class Leases:
         if load.is_tokenless:
             origin.expect_write(load.token, began + self._namespaces.of(key).load_wait_ms / 1_000)
         else:
-            self._keep_place(key, load, load.expires_at / 1_000)
+            load.permit_ms = PERMIT_MS if wanted & SHORT_FIRST else 0
+            self._keep_place(key, load, load.expires_at)
 
     def _keep_place(self, key: str, load: _Load, until: float) -> None:
-        """Keeps the load's place until that time, in seconds. A lease may have reached nobody."""
+        """Keeps the load's place until that time, or for its `permit_ms`. A lease may have reached nobody."""
         now = self._clock.now_ms()
         if load.place is not None and now < load.expires_at and now / 1_000 < load.place.overdue_at:
-            self.origins.of(key).rule.keep(load.token, load.place, until)
+            until = min(until, float(now + load.permit_ms)) if load.permit_ms else until
+            self.origins.of(key).rule.keep(load.token, load.place, until / 1_000)
 
     def _new_token(self) -> bytes:
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
@@ -387,9 +394,9 @@ class Leases:
 
     def pause_of(self, key: str, has_entry: bool) -> LoadFailure | None:
         """Returns the failure for which loads of the key are paused; None if it may be loaded."""
-        # Without an old entry to serve (`has_entry`), only two slow failures in a row pause a key.
+        # Unless an old entry can be served (`has_entry`), only two slow failures in a row pause a key.
         past = self._unstored.rows.get(key)
-        if past is None or not (has_entry or past.slow_failures > 1):
+        if past is None or not ((has_entry and past.is_outage) or past.slow_failures > 1):
             return None
         left_ms, invalidations = past.paused_until - self._clock.now_ms(), self._range_tombstones
         if left_ms <= 0 or invalidations.above(key, past.tags) >= past.version:
@@ -398,15 +405,25 @@ class Leases:
             return None
         return LoadFailure(past.reason, left_ms)
 
-    def renew(self, key: str, token: bytes, lease_ms: int) -> bool:
+    def renew(self, key: str, token: bytes, lease_ms: int, permit_ms: int = 0) -> bool:
         """Extends the lease to `lease_ms` from now. Returns False if it is void, or has been passed on."""
+        self.keep_permit(key, token, permit_ms)
         load, now = self._find(key, token), self._clock.now_ms()
         if load is None or (load.expires_at <= now and load is not self._held[key].loads[-1]):
             return False
         load.expires_at = now + lease_ms
-        self._keep_place(key, load, load.expires_at / 1_000)
+        self._keep_place(key, load, load.expires_at)
         self._put(key, self._held[key])
         return not load.is_void
+
+    def keep_permit(self, key: str, token: bytes, permit_ms: int) -> None:
+        """Notes that a loader is running, even if its lease has ended; see `Renew.permit_ms`."""
+        rule, load, now = self.origins.of(key).rule, self._find(key, token), self._clock.now_ms()
+        place = rule.places.get(token) if load is None else load.place
+        if load is not None:
+            load.permit_ms = permit_ms
+        if permit_ms and place is not None and now / 1_000 < place.overdue_at:
+            rule.keep(token, place, (now + permit_ms) / 1_000)
 
     def is_due_early(self, ttl_ms: int, load_ms: int, beta: float) -> bool:
         """Whether to refresh an entry before it expires in `ttl_ms`, decided at random (XFetch)."""
@@ -433,9 +450,9 @@ class Leases:
         return shared.result() if shared is not None and self._precedes(ticket, shared.number) else None
 
     def awaited_failure(self, key: str, ticket: int) -> LoadFailure | None:
-        """Returns the failure of the key's latest load, if the ticket's caller has waited for any of it."""
+        """Returns the outage that has failed the key's latest load, if the caller has waited for it."""
         past = self._unstored.rows.get(key)
-        if past is None or not self._precedes(ticket, past.failed_number + 1):
+        if past is None or not past.is_outage or not self._precedes(ticket, past.failed_number + 1):
             return None
         return self.pause_of(key, True) or LoadFailure(past.reason, 0)
 
@@ -515,13 +532,15 @@ class Leases:
             past.reserved_until = self._clock.now_ms() + RESERVED_MS
         return load is not None
 
-    def end_unstored(self, key: str, token: bytes, reason: str) -> bool:
-        """Ends a load whose value is not stored. Returns False if the token is unknown."""
-        load = self._end(key, token)
+    def end_unstored(
+        self, key: str, token: bytes, reason: str, decision: AwaitedLoad = AwaitedLoad.NOT_CACHEABLE
+    ) -> bool:
+        """Ends a load that stores no value, but has not failed. Returns False if the token is unknown."""
+        load = self._give_up(key, token)
         if load is not None and not load.is_exclusive:
             past = self._unstored.rows.get(key) or UnstoredLoads()
             past.failures = past.slow_failures = past.failed_number = past.paused_until = 0
-            self._record(key, past, load, reason, AwaitedLoad.NOT_CACHEABLE)
+            self._record(key, past, load, reason, decision)
         return load is not None
 
     def fail(self, release: Release, policy: NamespacePolicy) -> bool:
@@ -532,6 +551,7 @@ class Leases:
             return load is not None
         past = self._unstored.rows.get(key) or UnstoredLoads()
         past.failures, past.failed_number = past.failures + 1, load.number
+        past.is_outage = release.error_kind is ErrorKind.OUTAGE
         is_slow = max(0, now - load.began - release.waited_ms) >= policy.slow_failure_ms
         past.slow_failures = past.slow_failures + 1 if is_slow else 0
         pause_ms = 0 if load.is_void else FIRST_PAUSE_MS if past.failures == 1 else policy.retry_ms
@@ -546,7 +566,7 @@ class Leases:
     def _give_up(self, key: str, token: bytes) -> _Load | None:
         load = self._end(key, token)
         if load is not None and load.place is not None:  # Its loader is still running.
-            self._keep_place(key, load, load.place.overdue_at)
+            self._keep_place(key, load, math.inf)
         return load
 
     def _record(
@@ -662,6 +682,16 @@ class Leases:
         load = self._find(key, token)
         return load is not None and not load.is_void
 
+    def has_outage(self, key: str) -> bool:
+        """Whether the key's latest failure was an outage of its origin."""
+        past = self._unstored.rows.get(key)
+        return past is not None and past.is_outage
+
+    def is_load(self, key: str, token: bytes) -> bool:
+        """Whether the token's holder asks the origin, and does not only hold a mutex."""
+        load = self._find(key, token)
+        return load is not None and not load.is_exclusive
+
     def oldest_version(self, key: str) -> int:
         """Returns the lowest version with which a loaded value may still be stored; 0 if none may."""
         load = self._oldest(key)
@@ -723,7 +753,7 @@ class Leases:
     def _forget(self, key: str) -> None:
         if held := self._held.get(key):
             for load in list(held.loads):
-                if self.holds_place(key, load.token):  # No renewal will find it.
+                if self.holds_place(key, load.token):
                     self._keep_place(key, load, math.inf)
                 self._end(key, load.token)
 

@@ -46,7 +46,7 @@ class NamespacePolicy:
     stale_ms: int = 0
     """Default time after expiry for which an entry is served as stale."""
     stale_if_error_ms: int = 0
-    """Default time after expiry for which an entry is kept for callers that cannot load its value."""
+    """Time after expiry for which an entry is kept for an outage of its origin; see `fallback_ms`."""
     absent_ttl_ms: int = 0
     """Default time to live of an entry that records that there is no value (negative caching)."""
     early_refresh: float = 1.0
@@ -97,6 +97,11 @@ class NamespacePolicy:
     def evicts(self) -> bool:
         """Whether entries may be removed for lack of memory."""
         return not (self.is_strict or self.is_noeviction)
+
+    @property
+    def fallback_ms(self) -> int:
+        """The default `stale_if_error_ms` of a loaded value. Without eviction, it would block new entries."""
+        return self.stale_if_error_ms if self.evicts else 0
 
     @property
     def is_retained(self) -> bool:
@@ -166,11 +171,7 @@ class Namespaces:
     def has_no_expiry_policy(self) -> bool:
         """Whether no policy changes the time to live or the stale periods that a write specifies."""
         return not any(
-            policy.default_ttl_ms
-            or policy.max_ttl_ms
-            or policy.ttl_jitter
-            or policy.stale_ms
-            or policy.stale_if_error_ms
+            policy.default_ttl_ms or policy.max_ttl_ms or policy.ttl_jitter or policy.stale_ms
             for policy in (self.default, *self.by_name.values())
         )
 

@@ -13,7 +13,9 @@ from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_LOAD,
     VERIFIES,
+    AwaitedLoad,
     CollectionRead,
+    ErrorKind,
     Get,
     GetOutcome,
     GetResult,
@@ -96,7 +98,7 @@ def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
         return _result(shard, outcome, shard.compression.decompress(packed), now)
     ticket = BLANK_TICKET if operation.lease & EXCLUSIVE else operation.ticket
     decided = leases.shared_value(key, ticket)
-    # An old entry takes the place of any failure.
+    # An old entry takes the place of an outage.
     failure = None if packed is None else leases.awaited_failure(key, ticket)
     if decided is None and failure is None and outcome is GetOutcome.MISS:
         decided = leases.decision(key, ticket, operation.lease, shard.load_limits.of(key), operation.lease_ms)
@@ -106,12 +108,21 @@ def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
             decided.lease = _with_settling(shard, key, decided.lease, now)
         return decided
     granted = failure or _lease(shard, key, packed, outcome, now, operation.lease, operation.lease_ms, ticket)
-    if packed is not None and (outcome is GetOutcome.STALE or isinstance(granted, LoadFailure)):
+    if packed is not None and _serves_old_value(shard, key, outcome, granted):
         result = _result(shard, GetOutcome.STALE, shard.compression.decompress(packed), now)
     else:
-        result = _result(shard, outcome, None, now)
+        result = _result(shard, GetOutcome.MISS, None, now)
     _add_lease(shard, operation, result, granted)
     return result
+
+
+def _serves_old_value(
+    shard: Shard, key: str, outcome: GetOutcome, granted: Lease | LoadFailure | None
+) -> bool:
+    """Whether a read that has found an expired entry gets it."""
+    if isinstance(granted, LoadFailure):
+        return granted.may_wait or shard.leases.has_outage(key)
+    return outcome is GetOutcome.STALE
 
 
 def _without_collection(shard: Shard, packed: bytes | None) -> bytes | None:
@@ -308,8 +319,13 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
     if packed is not None and is_collection(packed):
         packed = None
     outcome = outcome_of(packed, now)
-    if packed is not None and outcome is GetOutcome.MISS and operation.error:
-        outcome = GetOutcome.STALE
+    if operation.error:
+        is_fresh = outcome in (GetOutcome.HIT, GetOutcome.ABSENT)
+        if operation.error_kind is ErrorKind.ANSWER or (
+            operation.error_kind is ErrorKind.OTHER and not is_fresh
+        ):
+            return ReleaseResult(released)
+        outcome = outcome if is_fresh else GetOutcome.STALE
     if packed is None or outcome is GetOutcome.MISS:
         return ReleaseResult(released)
     return ReleaseResult(released, _result(shard, outcome, shard.compression.decompress(packed), now))
@@ -318,13 +334,18 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
 def _end_load(shard: Shard, operation: Release) -> bool:
     key, token, leases = operation.key, operation.lease_token, shard.leases
     reason = "the value is too large" if operation.too_large else operation.not_cacheable
+    is_answer = bool(operation.error) and operation.error_kind is ErrorKind.ANSWER
+    if operation.still_loading:
+        leases.keep_permit(key, token, operation.permit_ms)
     # An overdue load has no place to keep, and only its lease still knows it.
     if not operation.still_loading or not leases.holds_place(key, token):
         has_returned = (bool(reason) or operation.verification is not None) and not operation.error
-        leases.loader_ended(key, token, has_returned, operation.waited_ms)
+        leases.loader_ended(key, token, has_returned or is_answer, operation.waited_ms)
     # A failed verification must not keep a load from being tried that is needed.
     if shard.verifier.has_granted(key, token) or not (operation.error or reason):
         return leases.release(key, token)
+    if is_answer:  # Its text is for its caller alone.
+        return leases.end_unstored(key, token, "its loader has answered with an error", AwaitedLoad.FAILED)
     if operation.error:
         return leases.fail(operation, shard.namespaces.of(key))
     is_known = leases.end_unstored(key, token, reason)
@@ -351,12 +372,12 @@ def _classify(
     """
     outcome = outcome_of(packed, now)
     lease = _lease(shard, key, packed, outcome, now, wanted, lease_ms) if wanted else None
-    if packed is not None and outcome is GetOutcome.MISS:
-        if isinstance(lease, LoadFailure):
-            return GetOutcome.STALE, packed, lease
-        shard.store.recount_as_miss(key)
-        packed = None
-    return outcome, packed, lease
+    if packed is None or outcome is GetOutcome.HIT or outcome is GetOutcome.ABSENT:
+        return outcome, packed, lease
+    if _serves_old_value(shard, key, outcome, lease):
+        return GetOutcome.STALE, packed, lease
+    shard.store.recount_as_miss(key)
+    return GetOutcome.MISS, None, lease
 
 
 def _lease(

@@ -12,12 +12,12 @@ from cacheservice.node.operations import (
     CANNOT_WAIT,
     EXCLUSIVE,
     JOINS_QUERY,
+    NEEDS_NO_PERMIT,
     QUERY_SHIFT,
     REFRESH_DUE,
     SHORT_FIRST,
     TO_COPY,
     TOKENLESS,
-    UNBRAKED,
     VERIFIES,
     CollectionRead,
     CollectionWritten,
@@ -369,6 +369,7 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
         message.revoke.key, message.revoke.request_id = operation.key, operation.request_id
     elif isinstance(operation, Renew):
         message.renew.key, message.renew.lease_token = operation.key, operation.lease_token
+        message.renew.permit_ms = operation.permit_ms
     else:
         assert_never(operation)
 
@@ -416,8 +417,10 @@ def _fill_get_request(request: driver_pb2.GetRequest, operation: Get) -> None:
             request.lease.verifies = True
         if operation.lease & EXCLUSIVE:
             request.lease.exclusive = True
-        if operation.lease & UNBRAKED:
+        if operation.lease & NEEDS_NO_PERMIT:
             request.lease.unbraked = True
+        elif operation.in_loader:
+            request.lease.needs_permit = True
         if operation.lease & TOKENLESS:
             request.lease.tokenless = True
         if operation.lease & CANNOT_WAIT:
@@ -477,6 +480,7 @@ def _fill_release_request(request: driver_pb2.ReleaseLeaseRequest, operation: Re
     request.too_large, request.not_cacheable = operation.too_large, operation.not_cacheable
     request.tags.extend(operation.tags)
     request.waited_ms, request.still_loading = operation.waited_ms, operation.still_loading
+    request.error_kind, request.permit_ms = int(operation.error_kind), operation.permit_ms  # type: ignore[assignment]
     if (verification := operation.verification) is not None:
         request.verification.SetInParent()
         request.verification.differs, request.verification.digest = verification.differs, verification.digest

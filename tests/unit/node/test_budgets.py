@@ -17,8 +17,8 @@ from cacheservice.errors import Overloaded
 from cacheservice.node.budgets import UNRESTRICTED, Accounts, BudgetedTable, Budgets
 from cacheservice.node.lease_waits import LeaseWaits
 from cacheservice.node.operations import (
+    NEEDS_NO_PERMIT,
     TO_LOAD,
-    UNBRAKED,
     AwaitedLoad,
     Delete,
     Get,
@@ -236,7 +236,7 @@ def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Sha
 
 
 def take(shard: Shard, key: str) -> bytes:
-    granted = shard.leases.take(key, TO_LOAD | UNBRAKED, 1_000)
+    granted = shard.leases.take(key, TO_LOAD | NEEDS_NO_PERMIT, 1_000)
     assert isinstance(granted, Lease)
     return granted.token
 
@@ -248,7 +248,7 @@ def share(shard: Shard, key: str) -> None:
 
 
 FILLS: dict[str, Callable[[Shard, str], object]] = {
-    "leases": lambda shard, key: shard.leases.take(key, TO_LOAD | UNBRAKED, 1_000),
+    "leases": lambda shard, key: shard.leases.take(key, TO_LOAD | NEEDS_NO_PERMIT, 1_000),
     "unstored loads": lambda shard, key: reading.release(
         shard, Release(key, take(shard, key), key[::-1], tags=(key + "t",))
     ),

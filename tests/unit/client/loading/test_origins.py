@@ -43,7 +43,7 @@ def client_time(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> Ste
 
 
 @pytest.fixture
-async def cut_off(connect: Connect, client_time: SteadyTime) -> Client:
+async def cut_off(connect: Connect, client_time: SteadyTime) -> Client:  # noqa: ARG001
     """A client that reaches no node, and has one place."""
     return await after_nodes_have_gone(connect, "direct", max_concurrent_loads=1)
 

@@ -427,6 +427,23 @@ async def test_get_or_lease_in_a_loader_needs_no_place_and_tells_of_a_change(sta
     assert (await cache.GetOrLease(pb.GetOrLeaseRequest(key="row", in_loader=True))).recently_changed
 
 
+async def test_a_nested_load_is_exempt_only_at_an_origin_whose_permit_it_holds(start_node: StartNode) -> None:
+    partner = NamespaceSettings(origin="partner", max_concurrent_loads=1)
+    cache = cache_stub(await start_node(namespaces={"quote": partner, "tariff": partner}))
+
+    def nested(key: str, *enclosing: str) -> Any:
+        return cache.GetOrLease(
+            pb.GetOrLeaseRequest(key=key, in_loader=True, loading_keys=enclosing), timeout=1
+        )
+
+    assert (await nested("quote:1", "page:1")).lease_token
+    assert (await nested("tariff:1", "page:1", "quote:1", "page:2")).lease_token
+    assert (await refusal(nested("quote:2", "page:2"))).reason == "ORIGIN_BUSY"
+    options = driver_pb2.LeaseOptions(needs_permit=True)
+    read = await cache.Get(driver_pb2.GetRequest(key="quote:3", in_loader=True, lease=options))
+    assert read.load_failure.may_wait
+
+
 async def test_a_value_that_is_too_large_ends_its_lease(start_node: StartNode) -> None:
     cache = cache_stub(await start_node(max_value_bytes=1_024))
     token = (await leased(cache)).lease_token

@@ -6,15 +6,16 @@ from dataclasses import replace
 
 import pytest
 
+from cacheservice.limits import PERMIT_MS
 from cacheservice.node.operations import (
     CANNOT_WAIT,
     EXCLUSIVE,
     JOINS_QUERY,
+    NEEDS_NO_PERMIT,
     QUERY_SHIFT,
     SHORT_FIRST,
     TO_LOAD,
     TOKENLESS,
-    UNBRAKED,
     AwaitedLoad,
     Delete,
     Get,
@@ -172,7 +173,7 @@ def test_a_hung_loader_loses_its_place_when_it_is_overdue(single: Fixture) -> No
     assert admitted(single) == 1
 
 
-@pytest.mark.parametrize("flag", [UNBRAKED, EXCLUSIVE, JOINS_QUERY])
+@pytest.mark.parametrize("flag", [NEEDS_NO_PERMIT, EXCLUSIVE, JOINS_QUERY])
 def test_exempt_leases_neither_take_a_place_nor_wait_for_one(single: Fixture, flag: int) -> None:
     assert [admitted(single, "post:a", flag), admitted(single), admitted(single, "post:b", flag)] == [
         10,
@@ -268,3 +269,24 @@ def test_quick_loads_let_a_slow_keys_redis_callers_pass_only_after_a_whole_lease
     assert "redis_load_wait_seconds = 0" in str(results[-1].load_failure)
     at.clock.advance(LEASE_MS - 9 * 101)
     assert not reading.get(at.shard, read).is_held_back
+
+
+@pytest.mark.parametrize("event", [None, "left", "written", "deleted"])
+def test_a_permit_that_is_not_renewed_is_free_before_its_lease_ends(event: str | None) -> None:
+    at = Fixture(replace(POLICY, max_concurrent_loads=1, lease_ms=60_000))
+    lease = reading.get(at.shard, Get("a", lease=TO_LOAD | SHORT_FIRST)).lease
+    assert lease is not None
+    events: dict[str, Operation] = {
+        "left": Release("a", lease.token, still_loading=True, permit_ms=PERMIT_MS),
+        "written": Set("a", b"v"),
+        "deleted": Delete("a"),
+    }
+    if event:
+        at.do(events[event])
+    for _ in range(10):
+        at.do(Renew("a", lease.token, PERMIT_MS))
+        at.clock.advance(PERMIT_MS - 1)
+        assert admitted(at) == 0
+    at.clock.advance(1)
+    assert admitted(at) == 1
+    assert at.set(lease_token=lease.token).stored == (event is None)

@@ -104,9 +104,11 @@ def test_absence_without_time_to_live_is_not_kept() -> None:
 
 def test_the_namespace_says_how_long_entries_are_stale_and_kept() -> None:
     at = Fixture(NamespacePolicy(stale_ms=100, stale_if_error_ms=300))
-    at.set(ttl_ms=1_000)
-    writing.apply_plain(at.shard, [Set("b", b"v", 1_000)])
+    at.set(ttl_ms=1_000, lease_token=at.token())
+    at.do(Set("b", b"v", 1_000, lease_token=at.token("b")))
+    writing.apply_plain(at.shard, [Set("plain", b"v", 1_000)])
     at.clock.advance(1_000)
+    assert reading.get_many(at.shard, ["plain"]).outcomes == [GetOutcome.STALE]
     reads = reading.get_many(at.shard, ["a", "b"])
     assert reads.outcomes == [GetOutcome.STALE] * 2
     at.clock.advance(100)
