@@ -59,7 +59,8 @@ class Origin:
         """Its part of max_concurrent_loads, or inf. Below 1, it is one place for that part of the time."""
         self.places: dict[object, Place] = {}
         """The running loads by their names, the oldest first; read-only."""
-        self._next_end = inf
+        self.next_end = inf
+        """No place ends by itself before this time; read-only."""
         self._rests_until = -inf
         self._queue: dict[int, tuple[int, float]] = {}
         """By the hash of a key, its callers and when one has last asked; the longest silence first."""
@@ -68,7 +69,7 @@ class Origin:
 
     def running(self, now: float) -> int:
         """Returns the number of loads that hold a place."""
-        if now >= self._next_end:
+        if now >= self.next_end:
             self._free_ended(now)
         return len(self.places)
 
@@ -91,13 +92,13 @@ class Origin:
         place.expires_at = until
         if self.share < inf or len(self.places) < MAX_TRACKED:
             self.places[name] = place
-        self._next_end = min(self._next_end, place.ends_at)
+        self.next_end = min(self.next_end, place.ends_at)
 
     def shorten(self, name: object, overdue_at: float) -> None:
         """Lets a load lose its place by then, if it has one."""
         if (place := self.places.get(name)) is not None:
             place.overdue_at = min(place.overdue_at, overdue_at)
-            self._next_end = min(self._next_end, overdue_at)
+            self.next_end = min(self.next_end, overdue_at)
 
     def free(self, name: object, now: float) -> None:
         """Frees a load's place, if it has one."""
@@ -108,10 +109,10 @@ class Origin:
             self._rests_until = min(paid_until + (ended - place.began) / self.share, ended + MAX_REST_SECONDS)
 
     def _free_ended(self, now: float) -> None:
-        self._next_end = inf
+        self.next_end = inf
         for name, place in self.places.copy().items():
             if now < place.ends_at:
-                self._next_end = min(self._next_end, place.ends_at)
+                self.next_end = min(self.next_end, place.ends_at)
             else:
                 self.free(name, now)
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from contextvars import Context
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.keys import namespace_of
 from cacheservice.limits import THREAD_HELD_BACK_SECONDS
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import (
     BLANK_TICKET,
@@ -24,7 +26,8 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard.response_size import fit_results
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.tasks import resolve
+from cacheservice.node.shard.waiting_nodes import key_hash
+from cacheservice.node.tasks import Tasks, resolve
 from cacheservice.telemetry.latency import LOAD, WaitingFor
 
 WAITER_BYTES = 8 * 1024
@@ -37,7 +40,7 @@ GOLDEN_RATIO = 0.618034
 LONGEST_SLEEP_MS = 1_000
 """Maximum time between two reads if this node knows the lease: the key may have moved since."""
 MARGIN_MS = 50
-"""Part of a caller's time that is reserved for sending the response."""
+"""Time that is reserved for sending the response, but at most a tenth of the caller's."""
 
 _WITHOUT_LEASE = (AwaitedLoad.NOT_CACHEABLE, AwaitedLoad.FAILED)
 
@@ -59,23 +62,31 @@ class LeaseWaits:
     """Lets callers wait while another caller loads a key. Waiters on one node share their reads.
 
     The owner is polled instead of holding a request open, so a wait survives the owner's death and does not
-    block other requests between the nodes. A lease that this node knows wakes its waiters directly.
+    block other requests between the nodes. Each poll asks the owner for a notice, which ends the next pause.
     """
 
     def __init__(
         self,
         execute: Callable[[list[Get], int], Awaitable[list[Result]]],
+        transport: Transport,
         shard: Shard,
         clock: Clock,
         max_lease_waiters: int,
     ) -> None:
         self.waiting = 0
         self._execute = execute
+        self._transport = transport
         self._shard = shard
         self._clock = clock
         self._budget = shard.budgets.add_held("lease waiters", max_lease_waiters * WAITER_BYTES)
         self._polls: dict[tuple[str, int, int, bool], _Poll] = {}
         self._polls_started = 0
+        self._pauses: dict[int, list[asyncio.Event]] = {}
+        """By the hash of a key, what ends the pauses of its polls."""
+        self._notices: dict[str, set[int]] = {}
+        """By node, the notices that have yet to be sent. A node is listed while its task runs."""
+        self._tasks = Tasks()
+        shard.leases.waiting_nodes.notify = self._notify
 
     async def wait_for_loads(
         self, reads: Sequence[Operation], pending: MaybeDeferred[list[Result]], wait_ms: int, timeout_ms: int
@@ -87,7 +98,7 @@ class LeaseWaits:
 
         async def wait(row: int, read: Get, result: GetResult) -> None:
             poll = _next_read(read, result)
-            last = await self.wait(poll, wait_ms, deadline - self._clock.now_ms(), result) or result
+            last = await self.wait(poll, wait_ms, deadline - self._clock.now_ms()) or result
             if isinstance(last, GetResult) and _goes_on(poll, last):
                 result.load_failure = last.load_failure  # `last` may have the ticket of an earlier caller.
             else:
@@ -131,22 +142,19 @@ class LeaseWaits:
             for row, each in zip(joining, found, strict=True):
                 results[row] = each
 
-    async def wait(
-        self, read: Get, wait_ms: int, timeout_ms: int, first: Result | None = None
-    ) -> Result | None:
+    async def wait(self, read: Get, wait_ms: int, timeout_ms: int) -> Result | None:
         """Repeats a read that wants the lease, until the value, the lease or a failure is returned.
 
         After `wait_ms`, or shortly before `timeout_ms` have passed, returns the last result, which says what
         the caller is waiting for. Returns None at once if the key's account has no room for a wait.
-        `first` is the result of the caller's own read.
         """
         account = self._shard.budgets.accounts.of(read.key)
         if self._budget.room(account) < WAITER_BYTES:
             return None
         with self._counted(account):
             now = self._clock.now_ms()
-            deadline = now + min(wait_ms, timeout_ms - MARGIN_MS)
-            return await self._wait(read, deadline, now + timeout_ms, first)
+            deadline = now + min(wait_ms, _without_margin(timeout_ms))
+            return await self._wait(read, deadline, now + timeout_ms)
 
     async def wait_to_end(
         self, read: Get, first: GetResult, call_deadline: int, has_left: Callable[[], bool]
@@ -156,7 +164,8 @@ class LeaseWaits:
         The caller may hold a thread, and so is kept out of a standing queue. Raises Overloaded.
         """
         result: Result = first
-        began, deadline, patience_ms = self._clock.now_ms(), call_deadline - MARGIN_MS, 0.0
+        began, patience_ms = self._clock.now_ms(), 0.0
+        deadline = began + _without_margin(call_deadline - began)
         with self._counted(self._shard.budgets.accounts.of(read.key)):
             while isinstance(result, GetResult) and result.is_awaited and not has_left():
                 now, failure = self._clock.now_ms(), result.load_failure
@@ -165,7 +174,7 @@ class LeaseWaits:
                 patience_ms = THREAD_HELD_BACK_SECONDS * 1_000
                 poll = _next_read(read, result, keeps_ticket=True)
                 until = min(deadline, now + LONGEST_SLEEP_MS)
-                result = await self._wait(poll, until, call_deadline, result) or result
+                result = await self._wait(poll, until, call_deadline) or result
         return [result]
 
     @contextmanager
@@ -177,14 +186,12 @@ class LeaseWaits:
         finally:
             self.waiting -= 1
 
-    async def _wait(
-        self, read: Get, deadline: int, call_deadline: int, first: Result | None
-    ) -> Result | None:
+    async def _wait(self, read: Get, deadline: int, call_deadline: int) -> Result | None:
         latest = None
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             poll = self._polls.get(_name_of(read))
             if poll is None:
-                return await self._poll(read, deadline, call_deadline, first)
+                return await self._poll(read, deadline, call_deadline)
             earlier_reads = poll.reads  # These may return a value that was removed before this caller came.
             try:
                 async with asyncio.timeout(left_ms / 1_000):
@@ -203,13 +210,11 @@ class LeaseWaits:
                 return result
         return latest
 
-    async def _poll(
-        self, read: Get, deadline: int, call_deadline: int, first: Result | None
-    ) -> Result | None:
+    async def _poll(self, read: Get, deadline: int, call_deadline: int) -> Result | None:
         poll = self._polls[_name_of(read)] = _Poll()
         shared = None
         try:
-            result = await self._until_loaded(read, deadline, call_deadline, poll, first)
+            result = await self._until_loaded(read, deadline, call_deadline, poll)
             if not (_goes_on(read, result) or (isinstance(result, GetResult) and result.lease)):
                 shared = result
             return result
@@ -217,53 +222,69 @@ class LeaseWaits:
             del self._polls[_name_of(read)]
             poll.done.set_result(shared)
 
-    async def _until_loaded(
-        self, read: Get, deadline: int, call_deadline: int, poll: _Poll, first: Result | None
-    ) -> Result | None:
+    async def _until_loaded(self, read: Get, deadline: int, call_deadline: int, poll: _Poll) -> Result:
         # Jitter: under a load limit, only one of several simultaneous polls would get a lease.
         self._polls_started += 1
         pause_ms = FIRST_POLL_MS * BACKOFF_FACTOR ** (self._polls_started * GOLDEN_RATIO % 1)
-        while (left_ms := deadline - self._clock.now_ms()) > 0:
-            if not await self._lease_ended(read, min(left_ms, LONGEST_SLEEP_MS)):
-                await self._pause(read.key, min(_pause_after(poll.latest or first, pause_ms), left_ms))
+        name, woken = key_hash(read.key), asyncio.Event()
+        asking = Get(
+            read.key, 0, False, read.lease, read.ticket, read.in_loader, read.lease_ms, self._shard.node_id
+        )
+        self._pauses.setdefault(name, []).append(woken)
+        try:
+            while True:
+                woken.clear()
+                poll.reads += 1
+                result = await self._read(asking, call_deadline)
+                if not _goes_on(read, result):
+                    return result
+                poll.latest, left_ms = result, deadline - self._clock.now_ms()
+                if left_ms <= 0:
+                    return result
+                known_ms = min(self._shard.leases.next_change_ms(read.key), LONGEST_SLEEP_MS)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(
+                        min(known_ms or _pause_after(result, pause_ms), left_ms) / 1_000
+                    ):
+                        await woken.wait()
                 pause_ms = min(pause_ms * BACKOFF_FACTOR, MAX_POLL_MS)
-            poll.reads += 1
-            result = await self._read(read, call_deadline)
-            if not _goes_on(read, result):
-                return result
-            poll.latest = result
-        return poll.latest
+        finally:
+            self._pauses[name].remove(woken)
+            if not self._pauses[name]:
+                del self._pauses[name]
 
     async def _read(self, read: Get, call_deadline: int) -> Result:
         """A read may outlast the wait. Its error would otherwise fail a call that still has time."""
         return (await self._execute([read], max(MARGIN_MS, call_deadline - self._clock.now_ms())))[0]
 
-    async def _pause(self, key: str, pause_ms: float) -> None:
-        """Sleeps. If this node holds the key's load back, a place that becomes free may end the pause."""
-        if not self._shard.leases.is_held_back(key):
-            await asyncio.sleep(pause_ms / 1_000)
-            return
-        sleepers, woken = self._shard.leases.origins.of(key).sleepers, asyncio.Event()
-        sleepers[woken] = None
-        timer = asyncio.get_running_loop().call_later(pause_ms / 1_000, woken.set)
-        try:
-            await woken.wait()
-        finally:
-            timer.cancel()
-            sleepers.pop(woken, None)
+    def wake(self, name: int) -> bool:
+        """Ends the pauses of the polls for the key with this hash. Returns whether there are any."""
+        for woken in self._pauses.get(name, ()):
+            woken.set()
+        return name in self._pauses
 
-    async def _lease_ended(self, read: Get, timeout_ms: int) -> bool:
-        """Waits up to `timeout_ms` until a lease known here ends or expires; False if there is none."""
-        end = self._shard.leases.next_change(read.key, read.ticket)
-        if end is None:
-            return False
-        ended, left_ms = end
-        try:
-            async with asyncio.timeout(min(timeout_ms, left_ms) / 1_000):
-                await ended.wait()
-        except TimeoutError:
-            return True
+    def _notify(self, node_id: str, name: int) -> bool:
+        if node_id == self._shard.node_id:
+            return self.wake(name)
+        if node_id not in self._notices:
+            self._notices[node_id] = set()
+            self._tasks.keep(asyncio.create_task(self._send_notices(node_id), context=Context()))
+        self._notices[node_id].add(name)
         return True
+
+    async def _send_notices(self, node_id: str) -> None:
+        """Gives up at the first failure: the node's next polls make up for it."""
+        try:
+            with suppress(PeerUnreachable):
+                while names := self._notices[node_id]:
+                    self._notices[node_id] = set()
+                    await self._transport.notify_waiters(node_id, sorted(names), timeout_ms=MAX_POLL_MS)
+        finally:
+            del self._notices[node_id]
+
+
+def _without_margin(timeout_ms: int) -> int:
+    return timeout_ms - min(MARGIN_MS, timeout_ms // 10)
 
 
 def _awaited(reads: Sequence[Operation], results: list[Result]) -> list[tuple[int, Get, GetResult]]:

@@ -10,7 +10,7 @@ USUAL_QUANTILE: Final = 0.9
 """The usual number is that of the day's busy hours, and not that of a storm."""
 HEADROOM: Final = 4
 SPARE_PLACES: Final = 3
-"""A node cannot borrow places from others, so it needs some for loads that meet by chance."""
+"""For loads that meet by chance."""
 
 
 class Concurrency:

@@ -25,7 +25,6 @@ A load that is due may still be *held back*, for a place at its origin (origins.
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -43,9 +42,11 @@ from cacheservice.node.operations import (
     NEEDS_NO_PERMIT,
     QUERY_SHIFT,
     SHORT_FIRST,
+    TO_LOAD,
     TOKENLESS,
     AwaitedLoad,
     ErrorKind,
+    Get,
     GetOutcome,
     GetResult,
     Lease,
@@ -57,6 +58,7 @@ from cacheservice.node.shard.load_limits import LoadLimit
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.origins import Origins
 from cacheservice.node.shard.tombstones import RangeTombstones
+from cacheservice.node.shard.waiting_nodes import WaitingNodes, key_hash
 from cacheservice.origin import AT_LIMIT, Place
 
 MAX_FAILURE_BYTES = 4 << 20
@@ -157,16 +159,9 @@ class _KeyLoads:
     def __init__(self) -> None:
         self.loads: list[_Load] = []
         self.granted_at = 0
-        self.changed: asyncio.Event | None = None
-        """Wakes the waiting callers. Created for the first, because it is larger than the other fields."""
 
     def running(self, now: int) -> list[_Load]:
         return [load for load in self.loads if now < load.expires_at]
-
-    def wake(self) -> None:
-        if self.changed is not None:
-            self.changed.set()
-            self.changed = None
 
 
 class UnstoredLoads:
@@ -225,9 +220,10 @@ class Leases:
     ) -> None:
         """`next_version` returns a version above all that were ever written here."""
         self.stats = LeaseStats()
-        self.origins = Origins(namespaces)
+        self.waiting_nodes = WaitingNodes()
+        self.origins = Origins(namespaces, self.waiting_nodes)
         self.may_exist = False
-        """False if no key has a lease or an unstored load, so that writes need not be reported."""
+        """False if no key has a load that runs, waits or was not stored. Writes need not be reported then."""
         self._clock = clock
         self._namespaces = namespaces
         self._random = random
@@ -384,13 +380,22 @@ class Leases:
         elif limit is not None and not wanted & JOINS_QUERY and (wait_ms := limit.wait_ms(now, query)):
             failure = LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
         else:
-            self._delayed.remove(key)
+            self._end_delay(key)
             return None
         if key not in self._delayed.rows:
             self.stats.delayed += 1
         self._delayed.put(key, (since, now), key, LEASE_BYTES + text_bytes(key))
         self._delayed.trim()
+        self.may_exist = True
         return failure
+
+    def _end_delay(self, key: str) -> bool:
+        """Returns whether the key was held back."""
+        if key not in self._delayed.rows:
+            return False
+        self._delayed.remove(key)
+        self.origins.of(key).stop_sleeping(key_hash(key))
+        return True
 
     def pause_of(self, key: str, has_entry: bool) -> LoadFailure | None:
         """Returns the failure for which loads of the key are paused; None if it may be loaded."""
@@ -476,21 +481,20 @@ class Leases:
             result.lease, result.ticket = Lease(load.token, lease_ms), ticket
         return result
 
-    def next_change(self, key: str, ticket: int) -> tuple[asyncio.Event, int] | None:
-        """Returns an event for the end of a load, and the milliseconds until one expires or is overdue.
+    def add_waiter(self, key: str, node_id: str, failure: LoadFailure | None) -> None:
+        """Has the node told when a load of the key ends, or when a permit is free after this `failure`."""
+        name = key_hash(key)
+        self.waiting_nodes.add(name, node_id)
+        if failure is not None and failure.error == AT_LIMIT:
+            self.origins.of(key).sleep(name, self._clock.now_ms() / 1_000)
 
-        Returns None if no load is running, or one has already decided for the ticket's caller.
-        """
+    def next_change_ms(self, key: str) -> int:
+        """Returns the time until one of the key's loads expires or is overdue; 0 if none is running."""
         held, now = self._held.get(key), self._clock.now_ms()
         running = [] if held is None else held.running(now)
-        past = self._unstored.rows.get(key)
-        is_decided = past is not None and self._precedes(ticket, past.number)
-        if held is None or not running or is_decided or self.shared_value(key, ticket):
-            return None
-        if held.changed is None:
-            held.changed = asyncio.Event()
-        times = [running[-1].overdue_at, *map(_expiry, running)]
-        return held.changed, min([time for time in times if time > now]) - now
+        if not running:
+            return 0
+        return min([time for time in [running[-1].overdue_at, *map(_expiry, running)] if time > now]) - now
 
     # Ending
 
@@ -595,7 +599,9 @@ class Leases:
                 self._end_tokenless(key, version)
             self._forget(key)
             self._unstored.remove(key)
-            self.may_exist = bool(self._held or self._unstored.rows)
+            if self._end_delay(key):
+                self._wake(key)
+            self.may_exist = bool(self._held or self._unstored.rows or self._delayed.rows)
 
     def _end_tokenless(self, key: str, version: int) -> None:
         """Ends the oldest load without a token, unless the write had one, and shortens the others' places.
@@ -618,7 +624,7 @@ class Leases:
         if held := self._held.get(key):
             for load in held.loads:
                 load.is_void = True
-            held.wake()
+            self._wake(key)
         if past := self._unstored.rows.get(key):
             past.paused_until = 0
 
@@ -627,7 +633,7 @@ class Leases:
         for key in [*self._held, *self._unstored.rows, *self._shared.rows]:
             if not is_kept(key):
                 for load in self._loads_of(key):  # Their loaders may report to another node.
-                    self.origins.of(key).rule.free(load.token, self._clock.now_ms() / 1_000)
+                    self.origins.of(key).free(load.token, self._clock.now_ms() / 1_000)
                 self._forget(key)
                 self._unstored.remove(key)
                 self._shared.remove(key)
@@ -662,8 +668,15 @@ class Leases:
     def holds_place(self, key: str, token: bytes) -> bool:
         return token in self.origins.of(key).rule.places
 
-    def is_held_back(self, key: str) -> bool:
-        return key in self._delayed.rows
+    def needs_permit(self, read: Get, has_entry: bool) -> bool:
+        """Whether a read that finds no fresh entry would begin a load, as far as that is easy to tell."""
+        key, past = read.key, self._unstored.rows.get(read.key)
+        if not read.lease & TO_LOAD or read.lease & _WITHOUT_PLACE or self.pause_of(key, has_entry):
+            return False
+        if read.lease & CANNOT_WAIT or (past is not None and self._precedes(read.ticket, past.number)):
+            return True
+        now = self._clock.now_ms()
+        return not any(now < load.expires_at and not load.is_void for load in self._loads_of(key))
 
     def leased_keys(self) -> list[str]:
         """Returns the keys for which `is_held` is true."""
@@ -743,12 +756,16 @@ class Leases:
         if load is not None:
             held = self._held[key]
             held.loads.remove(load)
-            held.wake()
+            self._wake(key)
             if load in self._extra:
                 self._extra.remove(load)
             if not held.loads:
                 self._table.remove(key)
         return load
+
+    def _wake(self, key: str) -> None:
+        if self.waiting_nodes.by_hash:
+            self.waiting_nodes.wake(key_hash(key))
 
     def _forget(self, key: str) -> None:
         if held := self._held.get(key):

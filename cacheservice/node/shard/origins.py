@@ -1,20 +1,31 @@
-"""This node's share of each origin's places. cacheservice/origin.py has the rule. Times are in seconds."""
+"""This node's permits of each origin, and the callers that wait for one. Times are in seconds.
+
+With other members, it borrows them (permits.py). Alone, or while the lender is silent, it has a fixed share
+of the limit, under the rule in cacheservice/origin.py.
+"""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable
 from itertools import takewhile
-from math import inf
+from math import ceil, inf
 from typing import Final
 
 from cacheservice.node.shard.concurrency import Concurrency
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.origin import STANDING_SECONDS, Origin, Place, share_of
+from cacheservice.node.shard.permits import Borrower, Loan, Report
+from cacheservice.node.shard.waiting_nodes import WaitingNodes
+from cacheservice.origin import GONE_SECONDS, MAX_TRACKED, STANDING_SECONDS, Origin, Place, share_of
 from cacheservice.ring import Ring, colocated_in
 
 REPORTED_SECONDS: Final = 60
 """Time for which `status` reports a standing queue, or loads that have piled up."""
+WAKING_SECONDS: Final = 0.05
+"""Time for which a permit is kept for a caller that has been woken. It may have left."""
+
+
+def _nothing() -> None:
+    pass
 
 
 class NodeOrigin:
@@ -23,15 +34,34 @@ class NodeOrigin:
     A place is named by the token of its lease, and outlasts the lease if the key is written.
     """
 
-    def __init__(self, policy: NamespacePolicy) -> None:
+    def __init__(self, policy: NamespacePolicy, waiting_nodes: WaitingNodes) -> None:
         self.stated_limit = policy.max_concurrent_loads
         """For all nodes together; 0 for none."""
         self.rule = Origin(share_of(self.stated_limit, 1))
         self.namespaces: list[str] = []
         """Those with settings of their own; "" stands for all others."""
         self.concurrency = Concurrency()
-        self.sleepers: dict[asyncio.Event, None] = {}
-        """Callers on this node that are held back. A free place wakes the last, which has most time left."""
+        self.is_silent = False
+        """Whether the lender has not answered the last report."""
+        self.on_change: Callable[[], None] = _nothing
+        """Is called when `next_report` may have become earlier."""
+        self._weights: dict[str, int] = {}
+        self._fixed_share = self.rule.share
+        self._borrower: Borrower | None = None
+        self._is_full = False
+        """Whether the lender has no permit, and will send the next that is due to this node."""
+        self._asks_again_at = -inf
+        self._asked = 0
+        """The permits for which reads wait that have not been executed yet."""
+        self._wish = False
+        """Whether a permit was lacking for a caller that has not waited, such as one that would refresh."""
+        self._waiting_nodes = waiting_nodes
+        self._sleepers: dict[int, float] = {}
+        """By its hash, each key whose callers wait for a permit, and when one has last asked."""
+        self._woken: dict[int, float] = {}
+        """Likewise the keys whose callers have been told of a permit, and when."""
+        self._queries: dict[int, bytes] = {}
+        """By the id of a query for several keys, the name of its place."""
         self._admitted_query = 0
         """The id of the query that took the latest place. Its other keys need none."""
         self._held_query = 0
@@ -43,17 +73,30 @@ class NodeOrigin:
         self._piled_up_at = -inf
         self._inspected_at = -inf
 
+    # Admitting
+
     def admits(self, query: int, now: float) -> bool:
         """Whether a key may be loaded. `query` is the id that the keys of one query share, or 0."""
-        return (query != 0 and query == self._admitted_query) or self.rule.admits(now)
+        if (query != 0 and query == self._admitted_query) or self.spare(now) > 0:
+            return True
+        return (self._borrower is None or self.is_silent) and self.rule.admits(now)
+
+    def spare(self, now: float) -> int:
+        """Returns the number of borrowed permits that no load has."""
+        return 0 if self._borrower is None else self._borrower.spare(self.rule.running(now))
 
     def has_spare_place(self, now: float) -> bool:
-        """Whether a load that nobody needs may run."""
-        rule = self.rule
-        return rule.admits(now) and 2 * rule.running(now) < rule.share
+        """Whether a load that nobody needs may run. If only a block of permits is lacking, asks for one."""
+        if self._borrower is not None and not (
+            self.is_silent or (self._borrower.is_block and self.spare(now))
+        ):
+            self._make_wish()
+            return False
+        return self.admits(0, now) and 2 * self.rule.running(now) < self.rule.share
 
     def hold_back(self, key: str, query: int, is_new: bool, now: float) -> bool:
         """Like `Origin.hold_back`. A query is one caller."""
+        self._make_wish()
         if not query or query != self._held_query or key == self._held_key:
             self._held_key = key
             self._held_query, self._held_query_stands = query, self.rule.hold_back(key, is_new, now)
@@ -67,18 +110,31 @@ class NodeOrigin:
             return None
         self._admitted_query = query
         place = self.rule.begin(token, key, now, overdue_seconds)
+        if self._borrower is not None:
+            self._borrower.take()
+            if query:
+                if len(self._queries) > 2 * len(self.rule.places):
+                    self._running_queries()
+                self._queries[query] = token
+            self._changed()
         self.concurrency.began(len(self.rule.places), now)
         self._inspect(now)
         return place
 
     def end(self, token: bytes, now: float, seconds: float, has_returned: bool, is_slow: bool) -> None:
-        self.rule.free(token, now)
+        self.free(token, now)
         if has_returned or not is_slow:
             self.concurrency.ended(seconds)
         if has_returned and not is_slow:
             self._free_overtaken(now - seconds, now)
-        if self.sleepers:
-            self.sleepers.popitem()[0].set()
+
+    def free(self, token: bytes, now: float) -> None:
+        """Frees a load's place, if it has one, for a waiting caller here or on another node."""
+        if token in self.rule.places:
+            self.rule.free(token, now)
+            self._is_full = False
+            self._wake(now)
+            self._changed()
 
     def expect_write(self, token: bytes, by: float) -> None:
         """Notes a load without a token. Often no write follows a Redis client's miss, and nobody says so.
@@ -92,7 +148,135 @@ class NodeOrigin:
     def _free_overtaken(self, began: float, now: float) -> None:
         for token in list(takewhile(lambda name: self._tokenless[name] <= began, self._tokenless)):
             del self._tokenless[token]
-            self.rule.free(token, now)
+            self.free(token, now)
+
+    # Waiting
+
+    def sleep(self, name: int, now: float) -> None:
+        """Notes that callers of the key with this hash wait. A permit wakes the last, which has most time."""
+        self.stop_sleeping(name)
+        self._sleepers[name] = now
+        if len(self._sleepers) > MAX_TRACKED:
+            del self._sleepers[next(iter(self._sleepers))]
+        self._changed()
+
+    def stop_sleeping(self, name: int) -> None:
+        self._sleepers.pop(name, None)
+        self._woken.pop(name, None)
+
+    def _wake(self, now: float) -> None:
+        """Wakes as many sleepers as there are permits for."""
+        for name in list(takewhile(lambda each: self._sleepers[each] + GONE_SECONDS <= now, self._sleepers)):
+            del self._sleepers[name]
+        for name in list(takewhile(lambda each: self._woken[each] + WAKING_SECONDS <= now, self._woken)):
+            del self._woken[name]
+        free = self.spare(now)
+        if self._sleepers and (self._borrower is None or self.is_silent) and self.rule.admits(now):
+            free = max(free, ceil(self.rule.share) - self.rule.running(now))
+        while self._sleepers and len(self._woken) < free:
+            name = self._sleepers.popitem()[0]
+            if self._waiting_nodes.wake(name):
+                self._woken[name] = now
+
+    # Borrowing
+
+    def may_borrow(self, now: float) -> bool:
+        """Whether a read that lacks a permit should wait for the lender's answer."""
+        is_full = self._is_full and now < self._asks_again_at
+        return self._borrower is not None and not (self.is_silent or is_full)
+
+    def ask(self, count: int) -> None:
+        """Adds to the permits that reads wait for; subtracts, with a negative `count`."""
+        self._asked += count
+        self.on_change()
+
+    def next_report(self, now: float) -> float:
+        """Returns when to report to the lender, or to call this again; inf if only a change matters."""
+        borrower = self._borrower
+        if borrower is None:
+            return inf
+        self._wake(now)
+        running, need = self.rule.running(now), self._need()
+        if self.is_silent:
+            return self._asks_again_at if running or need else inf
+        lacks = need > borrower.spare(running)
+        if (lacks and not borrower.is_queued()) or borrower.has_news(running, need, self._running_queries()):
+            return now
+        due = self._asks_again_at if lacks else inf
+        if self._woken:
+            due = min(due, next(iter(self._woken.values())) + WAKING_SECONDS)
+        return due if borrower.is_block else min(due, self.rule.next_end)
+
+    def report(self, now: float) -> Report:
+        assert self._borrower is not None
+        self._wake(now)
+        report = self._borrower.report(self.rule.running(now), self._need(), self._running_queries())
+        self._wish = False
+        return report
+
+    def answered(self, loan: Loan | None, now: float, asks_again_at: float) -> None:
+        """Takes a loan, or None from a silent lender. What is still wanted is asked for again then."""
+        assert self._borrower is not None
+        self._set_silent(loan is None)
+        self._asks_again_at = asks_again_at
+        if loan is not None and self._borrower.accept(loan, self.rule.running(now)):
+            self._is_full = loan.is_full
+            for query in loan.counted_queries:
+                self.rule.shorten(self._queries.pop(query, b""), now)
+        self._wake(now)
+        self.on_change()
+
+    def term_began(self, *, is_lent: bool, is_unbroken: bool) -> None:
+        """After a break, the lender has given this node's permits to others."""
+        if not is_lent:
+            self._borrower = None
+        elif self._borrower is None or not is_unbroken:
+            self._borrower = Borrower()
+        else:
+            self._borrower.term_began()
+        self._is_full, self._asks_again_at = False, -inf
+        self._set_silent(False)
+        self.on_change()
+
+    def set_weights(self, weights: dict[str, int], node_id: str) -> None:
+        self._weights = weights
+        self._fixed_share = self.share_of(node_id)
+        self._set_silent(self.is_silent)
+
+    def share_of(self, node_id: str) -> float:
+        """Returns a node's fixed share: one place, and the others by weight, so that all add up to the limit.
+
+        A node without a weight has loads only in place of one that has.
+        """
+        weights, limit = self._weights, self.stated_limit
+        spare, total = limit - len(weights), sum(weights.values())
+        if spare < 0 or node_id not in weights:
+            return share_of(limit, max(1, len(weights)))
+        before = sum([weight for name, weight in weights.items() if name < node_id])
+        return float(1 + spare * (before + weights[node_id]) // total - spare * before // total)
+
+    def _set_silent(self, is_silent: bool) -> None:
+        # A borrowed permit need not rest. The share then only says when the queue is long.
+        self.is_silent, share = is_silent, self._fixed_share
+        self.rule.share = share if is_silent or self._borrower is None else max(1.0, share)
+
+    def _need(self) -> int:
+        return max(self._asked + len(self._sleepers) + len(self._woken), int(self._wish))
+
+    def _make_wish(self) -> None:
+        if self._borrower is not None:
+            self._wish = True
+            self.on_change()
+
+    def _changed(self) -> None:
+        if self._borrower is not None and (self.is_silent or self._sleepers or not self._borrower.is_block):
+            self.on_change()
+
+    def _running_queries(self) -> tuple[int, ...]:
+        self._queries = {query: name for query, name in self._queries.items() if name in self.rule.places}
+        return tuple(self._queries)
+
+    # For operators
 
     def is_at_limit(self, now: float) -> bool:
         """Whether the queue for the stated limit has stood lately."""
@@ -116,11 +300,15 @@ class NodeOrigin:
 class Origins:
     """The origins that the settings name. That of the top level is called ""."""
 
-    def __init__(self, namespaces: Namespaces) -> None:
+    def __init__(self, namespaces: Namespaces, waiting_nodes: WaitingNodes) -> None:
         self.by_name: dict[str, NodeOrigin] = {}
         self._namespaces = namespaces
         for namespace, policy in [("", namespaces.default), *namespaces.by_name.items()]:
-            self.by_name.setdefault(policy.origin, NodeOrigin(policy)).namespaces.append(namespace)
+            origin = self.by_name.setdefault(policy.origin, NodeOrigin(policy, waiting_nodes))
+            origin.namespaces.append(namespace)
+        self.limited = {name: origin for name, origin in self.by_name.items() if origin.stated_limit}
+        self.is_lent = False
+        """Whether this node borrows the permits of any origin."""
 
     def of(self, key: str) -> NodeOrigin:
         return self.by_name[self._namespaces.of(key).origin]
@@ -129,11 +317,15 @@ class Origins:
         return frozenset([name for name, origin in self.by_name.items() if holds(origin)])
 
     def ring_changed(self, ring: Ring, node_id: str, active: Iterable[str] = ()) -> None:
-        """Divides each stated limit among its keys' primaries. `active` nodes may have left the ring."""
-        for origin in self.by_name.values():
-            if origin.stated_limit and ring.members:
-                weights = _weights(origin.namespaces, ring, active)
-                origin.rule.share = _share(origin.stated_limit, weights, node_id)
+        """Gives the primaries of each origin their fixed shares. `active` nodes may have left the ring."""
+        if ring.members:
+            for origin in self.limited.values():
+                origin.set_weights(_weights(origin.namespaces, ring, active), node_id)
+
+    def term_began(self, *, is_lent: bool, is_unbroken: bool) -> None:
+        self.is_lent = is_lent and len(self.limited) > 0
+        for origin in self.limited.values():
+            origin.term_began(is_lent=is_lent, is_unbroken=is_unbroken)
 
 
 def _weights(namespaces: list[str], ring: Ring, active: Iterable[str]) -> dict[str, int]:
@@ -142,15 +334,3 @@ def _weights(namespaces: list[str], ring: Ring, active: Iterable[str]) -> dict[s
     if all(colocated_in(each, ring.colocated) for each in prefixes):
         return {ring.owners(each, 1)[0]: 1 for each in prefixes}
     return dict.fromkeys(active, 1) | {member.node_id: member.weight for member in ring.members}
-
-
-def _share(limit: int, weights: dict[str, int], node_id: str) -> float:
-    """Gives each node one place, and the others by weight, so that the shares add up to the limit.
-
-    A node that is not among `weights` has loads only in place of one that is.
-    """
-    spare, total = limit - len(weights), sum(weights.values())
-    if spare < 0 or node_id not in weights:
-        return share_of(limit, len(weights))
-    before = sum([weight for name, weight in weights.items() if name < node_id])
-    return float(1 + spare * (before + weights[node_id]) // total - spare * before // total)

@@ -9,6 +9,7 @@ from cacheservice.node.collections.large import large_in
 from cacheservice.node.operations import (
     BLANK_TICKET,
     EXCLUSIVE,
+    QUERY_SHIFT,
     REFRESH_DUE,
     SHORT_FIRST,
     TO_LOAD,
@@ -32,6 +33,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.shard import collections
 from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.leases import EARLIEST_LOADS
+from cacheservice.node.shard.origins import NodeOrigin
 from cacheservice.node.shard.response_size import ROW_BYTES, overflowing_positions, popped_bytes
 from cacheservice.node.shard.shard import Shard, outcome_of
 from cacheservice.store import (
@@ -65,7 +67,10 @@ def get(shard: Shard, operation: Get) -> GetResult:
     if operation.in_loader or operation.ticket:
         shard.sweep_key(operation.key, now, is_for_loader=operation.in_loader)
     if operation.ticket:
-        return _poll(shard, operation, now)
+        polled = _poll(shard, operation, now)
+        if operation.waiting_node and polled.is_awaited:
+            shard.leases.add_waiter(operation.key, operation.waiting_node, polled.load_failure)
+        return polled
     packed = shard.store.get(operation.key, now)
     if packed is not None and is_plain(packed):
         result = _result(shard, GetOutcome.HIT, packed, now, operation.known_version)
@@ -433,6 +438,27 @@ def _fresh_value(shard: Shard, key: str, now: int) -> bytes | None:
     if packed is None or is_collection(packed):
         return None
     return packed if outcome_of(packed, now) in (GetOutcome.HIT, GetOutcome.ABSENT) else None
+
+
+def lacking_permits(shard: Shard, operations: Sequence[Operation]) -> dict[NodeOrigin, int]:
+    """Returns how many permits the reads need of each origin of which this node should first borrow more."""
+    now, leases = shard.clock.now_ms(), shard.leases
+    loads: dict[NodeOrigin, set[int | str]] = {}
+    for each in operations:
+        if isinstance(each, Get) and each.lease and _fresh_value(shard, each.key, now) is None:
+            origin = leases.origins.of(each.key)
+            if origin.may_borrow(now / 1_000) and leases.needs_permit(each, shard.holds(each.key)):
+                loads.setdefault(origin, set()).add(each.lease >> QUERY_SHIFT or each.key)
+    return {origin: len(names) for origin, names in loads.items() if len(names) > origin.spare(now / 1_000)}
+
+
+def lacks_permits(shard: Shard, keys: list[str], wanted: int) -> bool:
+    """Whether there are `lacking_permits` for reads of the keys. Hits cost only a lookup."""
+    if not shard.leases.origins.is_lent:
+        return False
+    now = shard.clock.now_ms()
+    reads = [Get(key, lease=wanted) for key in keys if _fresh_value(shard, key, now) is None]
+    return len(reads) > 0 and len(lacking_permits(shard, reads)) > 0
 
 
 def are_far_from_loads(shard: Shard, keys: list[str], wanted: int) -> bool:

@@ -137,6 +137,8 @@ class PeerServiceExchangeRequest(_message.Message):
     WAKE_FIELD_NUMBER: _builtins.int
     SCRIPTS_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
+    PERMITS_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
     TERM_FIELD_NUMBER: _builtins.int
     TRACEPARENTS_FIELD_NUMBER: _builtins.int
     TRACESTATES_FIELD_NUMBER: _builtins.int
@@ -240,6 +242,14 @@ class PeerServiceExchangeRequest(_message.Message):
         """Fetches the invalidations that the sender has missed before it joined in `term`. Idempotent."""
 
     @_builtins.property
+    def permits(self) -> Global___Permits:
+        """Borrows, lends or recalls permits of an origin, in the sender's `term`. Idempotent."""
+
+    @_builtins.property
+    def notices(self) -> Global___LoadNotices:
+        """Ends the pauses of callers that wait at the receiver for loads. The response is empty. Idempotent."""
+
+    @_builtins.property
     def traceparents(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The spans on whose behalf this is asked, as W3C `traceparent`. The receiver records the first 16."""
 
@@ -283,6 +293,8 @@ class PeerServiceExchangeRequest(_message.Message):
         wake: Global___WakeRequest | None = ...,
         scripts: Global___ScriptsRequest | None = ...,
         missed: Global___MissedRequest | None = ...,
+        permits: Global___Permits | None = ...,
+        notices: Global___LoadNotices | None = ...,
         term: _builtins.int = ...,
         traceparents: _abc.Iterable[_builtins.str] | None = ...,
         tracestates: _abc.Iterable[_builtins.str] | None = ...,
@@ -290,15 +302,161 @@ class PeerServiceExchangeRequest(_message.Message):
         deadline_ms: _builtins.int = ...,
         flat: Global___FlatPeerRequest | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "missed", b"missed", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "wake", b"wake"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "missed", b"missed", "notices", b"notices", "offer", b"offer", "owned", b"owned", "permits", b"permits", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "wake", b"wake"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "missed", b"missed", "offer", b"offer", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents", "tracestates", b"tracestates", "wake", b"wake"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "compressed", b"compressed", "deadline_ms", b"deadline_ms", "enqueue", b"enqueue", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "header", b"header", "held", b"held", "hints", b"hints", "invalidate", b"invalidate", "missed", b"missed", "notices", b"notices", "offer", b"offer", "owned", b"owned", "permits", b"permits", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request", b"request", "request_id", b"request_id", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "term", b"term", "timeout_ms", b"timeout_ms", "topics", b"topics", "traceparents", b"traceparents", "tracestates", b"tracestates", "wake", b"wake"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage", "enqueue", "wake", "scripts", "missed"]  # noqa: Y015
+    _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "hints", "offer", "regions", "export", "stage", "enqueue", "wake", "scripts", "missed", "permits", "notices"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_request) -> _WhichOneofReturnType_request | None: ...
 
 Global___PeerServiceExchangeRequest: _TypeAlias = PeerServiceExchangeRequest  # noqa: Y015
+
+@_typing.final
+class Permits(_message.Message):
+    """A report to an origin's lender, which responds with a loan; or a loan, to which the node responds with a report.
+    The response of a node in another term is empty. Numbers and totals begin at 0 in each term.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
+    LOAN_FIELD_NUMBER: _builtins.int
+    origin: _builtins.str
+    """In a request, the origin's name."""
+    @_builtins.property
+    def report(self) -> Global___PermitReport:
+        """From a node that borrows."""
+
+    @_builtins.property
+    def loan(self) -> Global___PermitLoan:
+        """From the lender."""
+
+    def __init__(
+        self,
+        *,
+        origin: _builtins.str = ...,
+        report: Global___PermitReport | None = ...,
+        loan: Global___PermitLoan | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "loan", b"loan", "report", b"report"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "loan", b"loan", "origin", b"origin", "report", b"report"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["report", "loan"]  # noqa: Y015
+    _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_content) -> _WhichOneofReturnType_content | None: ...
+
+Global___Permits: _TypeAlias = Permits  # noqa: Y015
+
+@_typing.final
+class PermitReport(_message.Message):
+    """The permits that one node has and wants."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    LOAN_NUMBER_FIELD_NUMBER: _builtins.int
+    LENT_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    WANTED_FIELD_NUMBER: _builtins.int
+    QUERIES_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Grows with each report. The highest counts."""
+    loan_number: _builtins.int
+    """The number of the latest loan that the node has received."""
+    lent: _builtins.int
+    """The `lent` of that loan."""
+    held: _builtins.int
+    """The permits that it has now, in use or not. It has given all others back."""
+    wanted: _builtins.int
+    """Its running loads, and those that wait for a permit."""
+    @_builtins.property
+    def queries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Unless it has a block: the LeaseOptions.query_id of its running loads that have one."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        loan_number: _builtins.int = ...,
+        lent: _builtins.int = ...,
+        held: _builtins.int = ...,
+        wanted: _builtins.int = ...,
+        queries: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "lent", b"lent", "loan_number", b"loan_number", "number", b"number", "queries", b"queries", "wanted", b"wanted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PermitReport: _TypeAlias = PermitReport  # noqa: Y015
+
+@_typing.final
+class PermitLoan(_message.Message):
+    """The permits that the lender has given one node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    LENT_FIELD_NUMBER: _builtins.int
+    IS_BLOCK_FIELD_NUMBER: _builtins.int
+    IS_FULL_FIELD_NUMBER: _builtins.int
+    COUNTED_QUERIES_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Grows with each loan. The highest counts."""
+    lent: _builtins.int
+    """The total of all that it has given the node."""
+    is_block: _builtins.bool
+    """True: the node keeps and reuses its permits. False: it gives each back that no load needs."""
+    is_full: _builtins.bool
+    """True: the node wants more, and all are in use. The lender sends them when it is the node's turn."""
+    @_builtins.property
+    def counted_queries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The node's queries that have a permit on another node too, and so need none on this one."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        lent: _builtins.int = ...,
+        is_block: _builtins.bool = ...,
+        is_full: _builtins.bool = ...,
+        counted_queries: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counted_queries", b"counted_queries", "is_block", b"is_block", "is_full", b"is_full", "lent", b"lent", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PermitLoan: _TypeAlias = PermitLoan  # noqa: Y015
+
+@_typing.final
+class LoadNotices(_message.Message):
+    """Follows reads with LeaseOptions.waiting_node, when a load of their key has ended or a permit is free."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_HASHES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def key_hashes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The CRC-32 of each key."""
+
+    def __init__(
+        self,
+        *,
+        key_hashes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_hashes", b"key_hashes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoadNotices: _TypeAlias = LoadNotices  # noqa: Y015
 
 @_typing.final
 class ScriptsRequest(_message.Message):
@@ -604,6 +762,7 @@ class PeerServiceExchangeResponse(_message.Message):
     WAITERS_FIELD_NUMBER: _builtins.int
     SCRIPTS_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
+    PERMITS_FIELD_NUMBER: _builtins.int
     FLAT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     RING_EPOCH_FIELD_NUMBER: _builtins.int
@@ -682,6 +841,10 @@ class PeerServiceExchangeResponse(_message.Message):
         """The response to `missed`."""
 
     @_builtins.property
+    def permits(self) -> Global___Permits:
+        """The response to `permits`."""
+
+    @_builtins.property
     def flat(self) -> _driver_pb2.FlatResponse:
         """The response to `flat`; its batch_id is the request_id. No other field is set."""
 
@@ -709,17 +872,18 @@ class PeerServiceExchangeResponse(_message.Message):
         waiters: Global___WaitersResponse | None = ...,
         scripts: Global___ScriptsResponse | None = ...,
         missed: Global___MissedResponse | None = ...,
+        permits: Global___Permits | None = ...,
         flat: _driver_pb2.FlatResponse | None = ...,
         error: _status_pb2.Status | None = ...,
         ring_epoch: _builtins.int = ...,
         takes_compressed: _builtins.bool = ...,
         clock_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "missed", b"missed", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "missed", b"missed", "owned", b"owned", "permits", b"permits", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "response", b"response", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "missed", b"missed", "owned", b"owned", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agree", b"agree", "clock_ms", b"clock_ms", "error", b"error", "export", b"export", "flat", b"flat", "forward", b"forward", "hand_over", b"hand_over", "held", b"held", "invalidate", b"invalidate", "missed", b"missed", "owned", b"owned", "permits", b"permits", "reading", b"reading", "regions", b"regions", "replicate", b"replicate", "request_id", b"request_id", "response", b"response", "ring_epoch", b"ring_epoch", "scan", b"scan", "scripts", b"scripts", "stage", b"stage", "takes_compressed", b"takes_compressed", "topics", b"topics", "waiters", b"waiters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "waiters", "scripts", "missed", "flat", "error"]  # noqa: Y015
+    _WhichOneofReturnType_response: _TypeAlias = _typing.Literal["forward", "replicate", "held", "hand_over", "reading", "invalidate", "scan", "owned", "topics", "agree", "regions", "export", "stage", "waiters", "scripts", "missed", "permits", "flat", "error"]  # noqa: Y015
     _WhichOneofArgType_response: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_response) -> _WhichOneofReturnType_response | None: ...
 

@@ -405,6 +405,8 @@ def _fill_get_request(request: driver_pb2.GetRequest, operation: Get) -> None:
     if operation.lease:
         request.ticket = operation.ticket
         request.lease.SetInParent()
+        if operation.waiting_node:
+            request.lease.waiting_node = operation.waiting_node
         if operation.lease_ms:
             request.lease_seconds = operation.lease_ms / 1_000
         if operation.lease & TO_COPY:

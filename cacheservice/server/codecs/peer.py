@@ -20,6 +20,7 @@ from cacheservice.node.operations import (
     Write,
 )
 from cacheservice.node.shard.columns import without_rows
+from cacheservice.node.shard.permits import Loan, Report
 from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.protocol import Error
@@ -190,3 +191,11 @@ def _transaction(request: peer_pb2.Transaction, bounds: Bounds) -> Transaction:
             tuple(request.writable),
         )
     return operation
+
+
+def report_from_proto(sent: peer_pb2.PermitReport) -> Report:
+    return Report(sent.number, sent.loan_number, sent.lent, sent.held, sent.wanted, tuple(sent.queries))
+
+
+def loan_from_proto(sent: peer_pb2.PermitLoan) -> Loan:
+    return Loan(sent.number, sent.lent, sent.is_block, sent.is_full, tuple(sent.counted_queries))

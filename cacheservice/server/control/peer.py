@@ -81,6 +81,8 @@ class PeerServicer:
             "stage": Call(exchange.stage),
             "enqueue": Call(exchange.enqueue, expires=True),
             "wake": Call(exchange.wake),
+            "permits": Call(exchange.permits),
+            "notices": Call(exchange.notices),
             "hints": Call(exchange.hints),
             "reading": Call(exchange.reading),
             "invalidate": Call(exchange.in_task(self._invalidate)),

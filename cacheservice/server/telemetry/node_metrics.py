@@ -375,6 +375,12 @@ class NodeMetrics:
             "Origins whose queue for max_concurrent_loads has stood within the last minute.",
             len(origins.where(lambda origin: origin.is_at_limit(now))),
         )
+        series.gauge(
+            "cacheservice.load.silent_lenders",
+            "{origin}",
+            "Origins whose lender has not responded, so that this node uses its fixed share of the limit.",
+            len(origins.where(lambda origin: origin.is_silent)),
+        )
         series.counter(
             "cacheservice.load.provisional",
             "{load}",

@@ -95,7 +95,13 @@ class Cluster:
             self.reported.append,
             process=process,
         )
-        loops = node.run_agreement(), node.run_hinted_handoff(), node.handoff.run(), node.flusher.run()
+        loops = (
+            node.run_agreement(),
+            node.run_hinted_handoff(),
+            node.handoff.run(),
+            node.flusher.run(),
+            node.lending.run(),
+        )
         self._tasks[name] = [asyncio.create_task(each) for each in loops]
         if self.region is not None:
             config, links = self.region

@@ -43,6 +43,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.node.shard.version_table import ROW_BYTES, VersionTable
 from cacheservice.store import Store
+from tests.simulation.transport import DirectTransport
 from tests.waiting import until
 
 LIMIT = 200_000
@@ -274,7 +275,7 @@ async def test_one_application_leaves_room_for_others_to_wait(shard: Shard, budg
     async def never(_reads: list[Get], _timeout_ms: int) -> list[Result]:
         raise AssertionError(await asyncio.Event().wait())
 
-    waits = LeaseWaits(never, shard, ManualClock(), 8)
+    waits = LeaseWaits(never, DirectTransport(), shard, ManualClock(), 8)
     keys = ["greedy:1"] * 8 + ["shop:1"]
     tasks = [asyncio.create_task(waits.wait(Get(key, lease=TO_LOAD), 60_000, 60_000)) for key in keys]
     await until(lambda: waits.waiting)

@@ -78,6 +78,15 @@ async def test_a_stated_lease_holds_also_after_a_wait(cluster: Cluster, via: str
     await take(cluster, via)
 
 
+@each_way
+@pytest.mark.parametrize("timeout_ms", [10, 45, 500])
+async def test_a_caller_waits_for_nearly_all_of_its_time(cluster: Cluster, via: str, timeout_ms: int) -> None:
+    await take(cluster)
+    began = cluster.clock.now_ms()
+    assert isinstance((await begin(cluster, via, timeout_ms=timeout_ms))[0], DeadlineExceeded)
+    assert 0.9 * timeout_ms <= cluster.clock.now_ms() - began < timeout_ms
+
+
 @pytest.mark.parametrize("has_waited", [False, True])
 async def test_the_lease_of_a_caller_that_has_left_is_released(cluster: Cluster, has_waited: bool) -> None:
     leases = cluster.nodes["n2"].shard.leases
@@ -134,7 +143,7 @@ async def test_a_stale_value_is_served_while_one_caller_refreshes_it(cluster: Cl
 
 @each_way
 async def test_a_caller_waits_for_a_place_unless_the_queue_stands(via: str) -> None:
-    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=4))).start()
+    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=1))).start()
     token = await take(cluster)
     admitted = begin(cluster, via, OTHERS[0])
     await asyncio.sleep(0.1)

@@ -210,7 +210,7 @@ async def test_a_waits_last_poll_has_the_calls_deadline(cluster: Cluster) -> Non
         timeouts.append(timeout_ms)
         return [miss]
 
-    waits = LeaseWaits(execute, node.shard, node.shard.clock, 8)
+    waits = LeaseWaits(execute, node.transport, node.shard, node.shard.clock, 8)
     await waits.wait(Get(KEY, lease=True, ticket=miss.ticket), 1_000, 20_000)
     assert min(timeouts) > 18_000
 
@@ -225,12 +225,15 @@ async def test_a_wait_goes_on_if_a_shared_poll_runs_out_of_another_callers_time(
     async def execute(_reads: list[Get], _timeout_ms: int) -> list[Result]:
         return [results.pop(0)]
 
-    waits, read = LeaseWaits(execute, shard, shard.clock, 8), Get(KEY, lease=True, ticket=miss.ticket)
+    waits, read = (
+        LeaseWaits(execute, cluster.nodes["n1"].transport, shard, shard.clock, 8),
+        Get(KEY, lease=True, ticket=miss.ticket),
+    )
     assert await asyncio.gather(*[waits.wait(read, 1_000, each) for each in (100, 20_000)]) == [late, hit]
 
 
 async def test_a_free_place_wakes_a_waiting_caller() -> None:
-    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=4))).start()
+    cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=1))).start()
     other, node = key_owned_by("n2", "n1"), cluster.nodes["n2"]
     lease = (await cluster.read("n2", other, lease=True)).lease
     assert lease is not None

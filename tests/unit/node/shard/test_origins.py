@@ -28,6 +28,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.shard import reading
 from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.origins import Origins
+from cacheservice.node.shard.waiting_nodes import WaitingNodes
 from cacheservice.origin import AT_LIMIT
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.leasing import LEASE_MS, POLICY, Fixture
@@ -198,7 +199,7 @@ def shares(limit: int, weights: list[int], colocated: tuple[str, ...] = ()) -> l
     members = [RingMember(f"n{n}", weight=it, colocated=colocated) for n, it in enumerate(weights)]
     ring, found = Ring(members, 1), []
     for member in members:
-        origins = Origins(Namespaces(replace(POLICY, max_concurrent_loads=limit)))
+        origins = Origins(Namespaces(replace(POLICY, max_concurrent_loads=limit)), WaitingNodes())
         origins.ring_changed(ring, member.node_id)
         found.append(origins.of("a").rule.share)
     return found

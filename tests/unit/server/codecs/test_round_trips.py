@@ -259,7 +259,7 @@ def test_a_forwarded_operation_keeps_its_fields(operation: Make, result: Make) -
         return None if rows is None else peer_rows.read_operations(rows)[0][1]
 
     # The receiver derives the first two. The others mean nothing without a request id or a lease.
-    unsent = {"timeout_ms", "first_sent_at", "retry_window_ms", "ticket", "lease_ms"}
+    unsent = {"timeout_ms", "first_sent_at", "retry_window_ms", "ticket", "lease_ms", "waiting_node"}
     for trip in (partial(forwarded, 1), partial(forwarded, 2), as_flat):
         assert trip is as_flat or trip(operation()) is not None
         assert lost(operation, trip, lease=ops.TO_LOAD) <= unsent
@@ -273,7 +273,8 @@ def test_fields_that_need_others_are_forwarded() -> None:
     flags = (1 << ops.QUERY_SHIFT + 1) - 1
     for sent in (
         retry,
-        GET(lease=flags - ops.TO_COPY, ticket=5, lease_ms=700),
+        GET(lease=flags - ops.TO_COPY, ticket=5, lease_ms=700, waiting_node="n2"),
+        GET(lease=ops.TO_LOAD, in_loader=True),
         GET(lease=flags - ops.TO_LOAD - ops.VERIFIES),
         *[ops.Release("k", b"token", verification=each) for _, each in variants(NESTED["verification"])],
         *[
