@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from contextvars import Context
+from contextvars import copy_context
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
@@ -86,6 +86,8 @@ class LeaseWaits:
         self._notices: dict[str, set[int]] = {}
         """By node, the notices that have yet to be sent. A node is listed while its task runs."""
         self._tasks = Tasks()
+        self._context = copy_context()
+        """For those tasks, which are no part of the call that begins them."""
         shard.leases.waiting_nodes.notify = self._notify
 
     async def wait_for_loads(
@@ -268,7 +270,7 @@ class LeaseWaits:
             return self.wake(name)
         if node_id not in self._notices:
             self._notices[node_id] = set()
-            self._tasks.keep(asyncio.create_task(self._send_notices(node_id), context=Context()))
+            self._tasks.keep(asyncio.create_task(self._send_notices(node_id), context=self._context.copy()))
         self._notices[node_id].add(name)
         return True
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from contextvars import Context
+from contextvars import copy_context
 from functools import partial
 from math import inf
 from typing import TypeVar
@@ -51,6 +51,8 @@ class Lending:
         self._calls: set[tuple[Ledger, str]] = set()
         """The members that a ledger's loan is on its way to."""
         self._tasks = Tasks()
+        self._context = copy_context()
+        """For those tasks, which are no part of the call that begins them."""
         self._answered = asyncio.Event()
 
     def term_began(self, *, is_unbroken: bool) -> None:
@@ -151,7 +153,7 @@ class Lending:
             if (ledger, node_id) not in self._calls:
                 self._calls.add((ledger, node_id))
                 telling = self._tell(node_id, name, ledger, self._ownership.term)
-                self._tasks.keep(asyncio.create_task(telling, context=Context()))
+                self._tasks.keep(asyncio.create_task(telling, context=self._context.copy()))
 
     async def _tell(self, node_id: str, name: str, ledger: Ledger, term: int) -> None:
         try:
