@@ -170,6 +170,8 @@ async def test_the_transport_sends_every_call_with_the_present_header(
         "stage": lambda: transport.stage("n1", "key", b"", size=0, if_room=False, **patient),
         "enqueue": lambda: transport.enqueue("n1", 1, [], [], is_new=True, **patient),
         "wake": lambda: transport.wake("n1", 1, [], **patient),
+        "permits": lambda: transport.borrow("n1", "", Report(1, 0, 0, 0, 1), term=1, **patient),
+        "notices": lambda: transport.notify_waiters("n1", [], **patient),
         "scripts": lambda: transport.scripts("n1", peer_pb2.ScriptsRequest(), **patient),
         "hints": lambda: transport.pass_hints("n1", [], term=1, **patient),
         "offer": lambda: transport.offer("n1", [], kind=OfferKind.WRITES, **patient),
