@@ -63,6 +63,8 @@ BYTES_PER_TURN: Final = 1024 * 1024
 """Size of the replies after which further ones wait for the next iteration of a node's event loop."""
 MAX_TRACES: Final = 16
 """Maximum number of traced calls in one batch for which a node records spans."""
+MAX_TRACE_STATE_BYTES: Final = 512
+"""Maximum size of a W3C `tracestate` that is recorded and passed on."""
 SLOW_SECONDS = 0.05
 """Time after which a batch in flight no longer delays the next one: its node probably awaits a peer."""
 TTL_FACTOR: Final = 10

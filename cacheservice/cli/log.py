@@ -75,7 +75,7 @@ def configure_logging(settings: Settings) -> None:
 def _trace_id() -> str:
     """Returns the trace id of the current call, or of the first traced call in a batch; "" without one."""
     if traces := TRACES.get():
-        return traces[0].split("-")[1]
+        return traces[0].parent.split("-")[1]
     return trace_id_of(CALLER_SPAN.get())
 
 

@@ -28,6 +28,7 @@ from cacheservice.rpc.http2.headers import (
     CANCELLED,
     MAX_DETAILS_BYTES,
     TRACEPARENT,
+    TRACESTATE,
     UNAVAILABLE,
     UNIMPLEMENTED,
     CallStatus,
@@ -280,6 +281,10 @@ class _Call:
 
     def seconds_since_arrival(self) -> float:
         return monotonic() - self._arrived
+
+    def trace_state(self) -> str:
+        metadata: Any = self._context.invocation_metadata() or ()
+        return ",".join(value for name, value in metadata if name == TRACESTATE)
 
     def reserve_response(self, size: int) -> None:
         """Does nothing: this transport has no memory budget, so it refuses no response for lack of memory."""

@@ -87,6 +87,9 @@ class Context(Identity, Protocol):
     def seconds_since_arrival(self) -> float:
         """Returns how many seconds ago the request of a unary call arrived."""
 
+    def trace_state(self) -> str:
+        """Returns the call's `tracestate` headers, joined by commas and unchecked."""
+
     def reserve_response(self, size: int) -> None:
         """Raises Overloaded if the server's memory budget, if any, has no room for `size` bytes.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final
@@ -10,20 +11,35 @@ from opentelemetry.context import Context
 from opentelemetry.trace import format_trace_id, get_current_span
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from cacheservice.telemetry.otel import Trace, shorten_state
+
 _MAX_CHARACTERS: Final = 100
 """Maximum length of a traceparent. Version 00 has 55; OpenTelemetry logs a warning for long ones."""
 _LAST_FLAGS_DIGIT: Final = 54
 _W3C: Final = TraceContextTextMapPropagator()
+_STATE_MEMBER: Final = re.compile(
+    r"([a-z][-a-z0-9_*/]{0,255}|[a-z0-9][-a-z0-9_*/]{0,240}@[a-z][-a-z0-9_*/]{0,13})=[ -<>-~]{1,256}"
+)
+_MAX_STATE_MEMBERS: Final = 32
 
 CALLER_SPAN: Final[ContextVar[str]] = ContextVar("caller span", default="")
 """The `traceparent` of the current call, unchecked. Most calls never need it, and parsing is slow."""
-TRACES: Final[ContextVar[tuple[str, ...]]] = ContextVar("traces", default=())
-"""The spans that the current code runs for, as W3C `traceparent`. Requests to other nodes carry them."""
+TRACES: Final[ContextVar[tuple[Trace, ...]]] = ContextVar("traces", default=())
+"""The spans that the current code runs for. Requests to other nodes carry them."""
 
 
-def caller_context(traceparent: str) -> Context:
-    """Parses a traceparent header into an OpenTelemetry context, which is empty if it is invalid."""
-    return _W3C.extract({"traceparent": traceparent}) if len(traceparent) <= _MAX_CHARACTERS else Context()
+def caller_context(traceparent: str, tracestate: str = "") -> Context:
+    """Parses the headers into an OpenTelemetry context, which is empty if `traceparent` is invalid."""
+    if len(traceparent) > _MAX_CHARACTERS:
+        return Context()
+    return _W3C.extract({"traceparent": traceparent, "tracestate": _valid_state(tracestate)})
+
+
+def _valid_state(state: str) -> str:
+    """Returns the shortened `tracestate`; "" if that is invalid, which OpenTelemetry would log."""
+    members = [member for each in shorten_state(state).split(",") if (member := each.strip(" \t"))]
+    is_valid = len(members) <= _MAX_STATE_MEMBERS and all(_STATE_MEMBER.fullmatch(each) for each in members)
+    return ",".join(members) if is_valid else ""
 
 
 def trace_id_of(traceparent: str) -> str:

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context, ContextVar, copy_context
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from opentelemetry import metrics, trace
 from opentelemetry.metrics import CallbackOptions, Observation
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.limits import MAX_TRACE_STATE_BYTES
 from cacheservice.util.address import split_address
 
 SCOPE = "cacheservice"
@@ -59,19 +60,50 @@ def untraced_context() -> Context:
     return context
 
 
-def traceparent(span: trace.Span) -> str:
-    """Returns the span as W3C `traceparent`; empty if it is not recorded."""
+class Trace(NamedTuple):
+    """A span as it is sent to a node: the W3C `traceparent`, and the `tracestate`, which may be empty."""
+
+    parent: str
+    state: str = ""
+
+
+def shorten_state(state: str) -> str:
+    """Drops whole members from the end of a `tracestate` until it has at most MAX_TRACE_STATE_BYTES."""
+    if len(state) <= MAX_TRACE_STATE_BYTES:
+        return state
+    return state[: MAX_TRACE_STATE_BYTES + 1].rpartition(",")[0]
+
+
+def trace_of(span: trace.Span) -> Trace | None:
+    """Returns what a node needs to continue the span's trace; None if it is not recorded."""
     span_context = span.get_span_context()
     if not span_context.trace_flags.sampled:
-        return ""
+        return None
     ids = trace.format_trace_id(span_context.trace_id), trace.format_span_id(span_context.span_id)
-    return f"00-{ids[0]}-{ids[1]}-{span_context.trace_flags:02x}"
+    state = shorten_state(span_context.trace_state.to_header()) if span_context.trace_state else ""
+    return Trace(f"00-{ids[0]}-{ids[1]}-{span_context.trace_flags:02x}", state)
 
 
-def traceparent_of_call() -> str:
+def trace_of_call() -> Trace | None:
     """Returns the span of the client's call that is running, if it is recorded."""
     span = CALL.get()
-    return "" if span is None else traceparent(span)
+    return None if span is None else trace_of(span)
+
+
+def trace_headers_of_call() -> list[tuple[str, str]]:
+    """Returns `trace_of_call` as the headers of a unary call."""
+    found = trace_of_call()
+    if found is None:
+        return []
+    parent = "traceparent", found.parent
+    return [parent, ("tracestate", found.state)] if found.state else [parent]
+
+
+def add_traces(request: Any, traces: Sequence[Trace]) -> None:
+    """Sets the fields `traceparents` and `tracestates` of a batch."""
+    request.traceparents.extend(each.parent for each in traces)
+    if any(each.state for each in traces):
+        request.tracestates.extend(each.state for each in traces)
 
 
 class TracedFuture(asyncio.Future[Any]):
@@ -79,7 +111,7 @@ class TracedFuture(asyncio.Future[Any]):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop=loop)
-        self.traceparent = traceparent_of_call()
+        self.trace = trace_of_call()
 
 
 class Count:

@@ -39,14 +39,14 @@ class NodeStubs:
         self,
         address: str,
         certificates: Certificates | None = None,
-        traceparent: Callable[[], str] = str,
+        trace_headers: Callable[[], list[tuple[str, str]]] = list,
         more_headers: Callable[[], bytes] = bytes,
         channel_type: type[Channel | BlockingChannel] = Channel,
     ) -> None:
         """The callables return a call's trace context and its extra headers."""
         self.address = address
         self.connector = node_connector(MAX_MESSAGE_BYTES, certificates, more_headers=more_headers)
-        channel = channel_type(address, self.connector, traceparent)
+        channel = channel_type(address, self.connector, trace_headers)
         self._channel = DeadlineChannel(address, channel)
         self.connect_error = ""
         """Why the last attempt to open an Exchange stream failed; empty if it worked."""

@@ -65,16 +65,16 @@ class Nodes:
         targets: Sequence[str],
         timeout: float,
         certificates: Certificates | None = None,
-        traceparent: Callable[[], str] = str,
+        trace_headers: Callable[[], list[tuple[str, str]]] = list,
     ) -> None:
-        """`traceparent` returns a call's trace context."""
+        """`trace_headers` returns a call's trace context."""
         if not targets:
             raise ValueError("a client needs the address (HOST:PORT) of at least one node")
         self.targets = tuple(dict.fromkeys(map(_checked, targets)))
         self._timeout = timeout
         self.time = self.channel_type.time
         self.certificates = certificates
-        self._traceparent = traceparent
+        self._trace_headers = trace_headers
         self._stubs: dict[str, NodeStubs] = {}
         self.addresses: Sequence[str] = self.targets
         """Addresses of all known nodes."""
@@ -232,7 +232,7 @@ class Nodes:
             node = NodeStubs(
                 address,
                 self.certificates,
-                self._traceparent,
+                self._trace_headers,
                 partial(self._headers_for, address),
                 self.channel_type,
             )

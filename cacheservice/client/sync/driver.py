@@ -33,6 +33,7 @@ from cacheservice.rpc.channel import (
     real_time,
 )
 from cacheservice.rpc.deadlines import ClockEstimate
+from cacheservice.telemetry.otel import Trace
 from cacheservice.wire.flat import FlatResponse, read_response
 
 
@@ -43,7 +44,7 @@ class Result:
         self.is_done = False
         self.is_sent = False
         """Whether this is a write that a discarded router has sent, so that it must keep its request id."""
-        self.traceparent = ""
+        self.trace: Trace | None = None
         self._is_cancelled = False
         self._value: Any = None
         self._error: BaseException | None = None

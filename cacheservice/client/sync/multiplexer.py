@@ -30,6 +30,7 @@ from cacheservice.client.sync.driver import BlockingDriver, BlockingLink, Result
 from cacheservice.client.sync.nodes import BlockingNodes
 from cacheservice.errors import CacheServiceError, OutcomeUnknown
 from cacheservice.rpc.channel import KEEPALIVE_SECONDS, real_time
+from cacheservice.telemetry.otel import Trace
 from cacheservice.util.greenlets import refuse_eventlet
 
 _LEADER: Final = 0
@@ -55,7 +56,7 @@ class Call:
         self.operation: Operation | None = None
         """The operation, if it is all that `start` executes."""
         self.began = real_time()
-        self.traceparent = ""
+        self.trace: Trace | None = None
         self.thread = 0
         self.multiplexer: Multiplexer | None = None
         self.stream: NodeStream | None = None
@@ -196,7 +197,13 @@ class Multiplexer:
         operation = call.operation
         if operation is None or len(self._calls) > 1 or self._leader.setdefault(_LEADER, call) is not call:
             return False
-        if self._lone is not None or self._queue or self._is_closing or self.is_retired or call.traceparent:
+        if (
+            self._lone is not None
+            or self._queue
+            or self._is_closing
+            or self.is_retired
+            or call.trace is not None
+        ):
             return False
         if not (self._is_intact and call.began < self._quiet_until):
             return False
@@ -321,7 +328,7 @@ class Multiplexer:
         router = self._router
         if call.router is router or call.future.is_done or call.future.is_sent:
             return
-        if call.traceparent and not router.is_traced:
+        if call.trace is not None and not router.is_traced:
             router.trace()
         try:
             started = call.start(router, *call.arguments)
@@ -329,7 +336,7 @@ class Multiplexer:
             call.future.set_exception(error)
             started = None
         if isinstance(started, Result):
-            started.traceparent = call.traceparent
+            started.trace = call.trace
             started.add_done_callback(call.wake)
             call.future, call.router = started, router
             if call.is_cancelled:

@@ -15,7 +15,7 @@ from cacheservice.client.sync.multiplexer import Call, Multiplexer, call_of
 from cacheservice.client.sync.nodes import BlockingNodes
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.rpc.channel import real_time
-from cacheservice.telemetry.otel import traceparent_of_call
+from cacheservice.telemetry.otel import trace_of_call
 
 
 class Multiplexers:
@@ -65,7 +65,7 @@ class Multiplexers:
     def run(self, call: Call) -> Any:
         """Returns the call's result, or raises its error."""
         if self._telemetry.is_enabled:
-            call.traceparent = traceparent_of_call()
+            call.trace = trace_of_call()
         thread: int = threading.get_ident()
         multiplexer = self._of(thread)
         multiplexer.run(call, thread)

@@ -26,6 +26,7 @@ from cacheservice.rpc.http2.headers import (
     DEADLINE_EXCEEDED,
     DONE,
     GZIP,
+    TRACESTATE,
     UNIMPLEMENTED,
     CallStatus,
     Metadata,
@@ -198,6 +199,9 @@ class ServedCall:
     def seconds_since_arrival(self) -> float:
         """Returns the seconds since the request of a unary call arrived."""
         return self._arrivals.since(self._arrived)
+
+    def trace_state(self) -> str:
+        return ",".join([field.value for field in self._block.fields if field.name == TRACESTATE])
 
     def write(self, response: Any) -> Coroutine[Any, Any, None]:
         """Sends one of several responses. Returns when the caller accepts more (backpressure)."""

@@ -14,7 +14,6 @@ from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Connector
 from cacheservice.rpc.http2.headers import (
     DEADLINE_EXCEEDED,
     INTERNAL,
-    TRACEPARENT,
     CallStatus,
     encode_headers,
     timeout_header,
@@ -54,10 +53,12 @@ class _Pooled:
 class BlockingChannel:
     """Has the unary calls of Channel, but its coroutines block the thread and never suspend. Thread-safe."""
 
-    def __init__(self, target: str, connector: Connector, traceparent: Callable[[], str] = str) -> None:
+    def __init__(
+        self, target: str, connector: Connector, trace_headers: Callable[[], list[tuple[str, str]]] = list
+    ) -> None:
         self._target = target
         self._connector = connector
-        self._traceparent = traceparent
+        self._trace_headers = trace_headers
         self._idle: list[_Pooled] = []
         self._opening: list[_Pooled] = []
         """Connections whose handshakes took too long for one call. The next calls continue them."""
@@ -94,8 +95,8 @@ class BlockingChannel:
 
         async def call(request: Any, *, timeout: float, headers: bytes = b"") -> Response:
             deadline = real_time() + timeout
-            if traceparent := self._traceparent():
-                headers += encode_headers([(TRACEPARENT, traceparent)])
+            if trace_headers := self._trace_headers():
+                headers += encode_headers(trace_headers)
             pooled = self._take(timeout)
             try:
                 ended = self._call(pooled, head + headers, serialize(request), deadline)

@@ -13,7 +13,7 @@ from typing import Any, Generic, Self, TypeVar, cast
 
 from cacheservice.limits import HANDSHAKE_SECONDS
 from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed, UnaryCall
-from cacheservice.rpc.http2.headers import PERMISSION_DENIED, TRACEPARENT, encode_headers, request_head
+from cacheservice.rpc.http2.headers import PERMISSION_DENIED, encode_headers, request_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.http2.protocol import PING_TIMEOUT_SECONDS, Http2Protocol
 from cacheservice.rpc.tls import TlsTransport
@@ -292,15 +292,15 @@ class Channel:
         self,
         target: str,
         connector: Connector,
-        traceparent: Callable[[], str] = str,
+        trace_headers: Callable[[], list[tuple[str, str]]] = list,
         connect_seconds: float | None = None,
     ) -> None:
-        """`traceparent` returns the W3C trace header for each new unary call, or "" for none.
+        """`trace_headers` returns the W3C trace context of each new unary call, if it has one.
 
         `connect_seconds` limits the wait for a TCP connection; the default is CONNECT_SECONDS.
         """
         self._connect_seconds = connect_seconds
-        self._traceparent = traceparent
+        self._trace_headers = trace_headers
         self._target = target
         self._connector = connector
         self._current: Http2Protocol | None = None
@@ -432,8 +432,8 @@ class Channel:
             until = loop.time() + (CONNECT_SECONDS if timeout is None else timeout)
             protocol = await self.connect(until - loop.time())
             timeout = None if timeout is None else max(0.001, until - loop.time())
-        if traceparent := self._traceparent():
-            head += encode_headers([(TRACEPARENT, traceparent)])
+        if trace_headers := self._trace_headers():
+            head += encode_headers(trace_headers)
         call = UnaryCall(protocol, self._connector.authorized(head), request, timeout)
         self._calls.add(call.response)
         try:

@@ -48,6 +48,7 @@ _RESERVED_HEADERS = ("te", "content-type")
 _MAX_TIMEOUT_VALUE: Final = 99_999_999
 """Largest number that a timeout may have; longer ones need a larger unit."""
 TRACEPARENT: Final = "traceparent"
+TRACESTATE: Final = "tracestate"
 TIMEOUT: Final = "grpc-timeout"
 TIMEOUT_UNITS: Final = {"H": 3_600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 

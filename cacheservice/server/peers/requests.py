@@ -31,6 +31,7 @@ from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.rpc.traces import TRACES
 from cacheservice.server.codecs.replication import ReplicaCompressor
+from cacheservice.telemetry.otel import Trace, add_traces
 from cacheservice.wire.flat import (
     MAX_ROWS_BYTES,
     PEER_RESPONSE_TAG,
@@ -428,7 +429,7 @@ class RequestBatcher:
     def _serialize(self, requests: list[PeerRequest], call: OpenCall) -> bytes:
         first, rows = requests[0], _message_rows(requests, self.on_shared)
         timeout_ms, deadline, size = 0, first.deadline, 0
-        traces: list[str] = []
+        traces: list[Trace] = []
         for each in requests:
             each.was_sent = True
             timeout_ms, deadline = max(timeout_ms, each.timeout_ms), min(deadline, each.deadline)
@@ -443,7 +444,7 @@ class RequestBatcher:
         message = self._message(first, rows)
         message.request_id, message.timeout_ms, message.deadline_ms = self._last_id, timeout_ms, deadline_ms
         if traces:
-            message.traceparents.extend(traces)
+            add_traces(message, traces)
         return message.SerializeToString()
 
     def _message(self, first: PeerRequest, rows: list[Any]) -> peer_pb2.PeerServiceExchangeRequest:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import Token
 from functools import partial
-from itertools import islice
+from itertools import chain, islice, repeat
 from time import monotonic
 from types import TracebackType
 from typing import Any, Final, Self
@@ -25,7 +25,7 @@ from cacheservice.rpc.server import Context, MaybePending, PendingResponse
 from cacheservice.rpc.traces import CALLER_SPAN, TRACES, call_by_trace, caller_context
 from cacheservice.server.telemetry.otlp import LAST_PUSH_SECONDS, YieldingList, in_daemon_thread
 from cacheservice.server.telemetry.outcome import outcome, status_of
-from cacheservice.telemetry.otel import SCOPE, traceparent
+from cacheservice.telemetry.otel import SCOPE, Trace, trace_of
 from cacheservice.wire.flat import FlatPeerRequest, FlatRequest
 
 _log = logging.getLogger(__name__)
@@ -44,10 +44,10 @@ class ServedSpans:
     def __init__(self, spans: list[Span]) -> None:
         self._spans = spans
         self._is_deferred = False
-        self._outer: Token[tuple[str, ...]] | None = None
+        self._outer: Token[tuple[Trace, ...]] | None = None
 
     def __enter__(self) -> Self:
-        self._outer = TRACES.set(tuple(map(traceparent, self._spans)))
+        self._outer = TRACES.set(tuple(filter(None, map(trace_of, self._spans))))
         return self
 
     def __exit__(
@@ -105,7 +105,8 @@ class Tracing:
         """Wraps a unary handler in a server span, for calls whose trace is sampled."""
 
         async def in_span(request: Any, context: Context) -> Any:
-            with self._spans(method, method, (caller_context(CALLER_SPAN.get()),)) as spans:
+            caller = caller_context(CALLER_SPAN.get(), context.trace_state())
+            with self._spans(method, method, (caller,)) as spans:
                 try:
                     response = await _resolve(work(request, context))
                 except BaseException as error:
@@ -129,7 +130,8 @@ class Tracing:
             if isinstance(request, (FlatRequest, FlatPeerRequest)) or not request.traceparents:
                 return begin(request, *more)
             name = f"{method} {request.WhichOneof(kind)}"
-            callers = map(caller_context, request.traceparents[:MAX_TRACES])
+            states = chain(request.tracestates, repeat(""))
+            callers = map(caller_context, request.traceparents[:MAX_TRACES], states)
             with self._spans(name, method, callers) as spans:
                 work = begin(request, *more)
                 if not isinstance(work, bytes):

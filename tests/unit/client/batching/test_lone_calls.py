@@ -16,6 +16,7 @@ from cacheservice.client.batching.operations import MAX_ON_STREAM, Get
 from cacheservice.client.sync.multiplexer import call_of
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import NotReady, OutcomeUnknown, Unavailable
+from cacheservice.telemetry.otel import Trace
 from cacheservice.testing.relay import Relay
 from cacheservice.util.address import split_address
 from tests.unit.client.batching.answers import cut, does, failing
@@ -256,9 +257,10 @@ async def test_an_attempt_counts_for_as_long_as_it_was_sent_for(stack: AsyncExit
 async def test_a_traced_call_carries_its_context(play: Play, stack: AsyncExitStack) -> None:
     node, address = await play(hits)
     cache, call = await alone_in_a_thread(stack, address), call_of(Get("a", False))
-    call.traceparent = f"00-{'1' * 32}-{'2' * 16}-01"
+    call.trace = Trace(f"00-{'1' * 32}-{'2' * 16}-01")
     await asyncio.to_thread(lambda: multiplexer_of(cache).run(call))
-    assert node.requests[-1].traceparents == [call.traceparent]
+    assert node.requests[-1].traceparents == [call.trace.parent]
+    assert not node.requests[-1].tracestates
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from cacheservice.server.peers import channels as peer_stream
 from cacheservice.server.peers import requests as requests
 from cacheservice.server.peers.channels import PeerStream, PeerStreams
 from cacheservice.server.peers.requests import CustomRequest, PeerRequest, RequestBatcher, StreamEnded
+from cacheservice.telemetry.otel import Trace
 from cacheservice.wire.status import to_status
 from tests.loop_time import let_pass
 from tests.unit.server.codecs.copies import changes_in, copies_of
@@ -103,12 +104,13 @@ async def test_a_stream_is_not_part_of_the_trace_that_opens_it() -> None:
         seen.append(TRACES.get())
         return await calls(*callbacks)
 
-    TRACES.set(("a trace",))
+    TRACES.set((Trace("a trace"), Trace("another", "a=b")))
     stream = PeerStream(opened)
     await asking(stream, copies(1))
     request = await (await calls.last()).sent.get()
     assert seen == [()]
-    assert list(request.traceparents) == ["a trace"]
+    assert list(request.traceparents) == ["a trace", "another"]
+    assert list(request.tracestates) == ["", "a=b"]
     await stream.close()
 
 

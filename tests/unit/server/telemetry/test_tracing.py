@@ -12,18 +12,20 @@ from typing import Any
 
 import grpc
 import pytest
+from opentelemetry import propagate
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import get_tracer
 
 from cacheservice.cli.log import TextFormatter
-from cacheservice.client import Client
+from cacheservice.client import Client, SyncClient
 from cacheservice.driver.v1.driver_pb2 import ExchangeRequest, GetColumns, GetRequest, SetRequest
 from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.limits import MAX_TRACES
 from cacheservice.server.telemetry import tracing
-from cacheservice.telemetry.otel import traceparent_of_call, untraced_context
+from cacheservice.telemetry.otel import Trace, trace_of_call, untraced_context
 from tests.stubs import cache_stub
 from tests.unit.client.application import Application, application_fixture, identity  # noqa: F401
 from tests.unit.server.serving import address_of, settled, started
@@ -115,6 +117,61 @@ async def test_a_forwarded_write_of_the_python_client_is_one_trace_too(
     }
 
 
+FULL_STATE = f"a={'x' * 254},b={'y' * 253}"
+"""A tracestate of 512 bytes."""
+
+
+@pytest.mark.slow
+async def test_the_spans_of_all_nodes_have_the_callers_state(
+    collector: Collector, application: Application
+) -> None:
+    application.set_up_traces()
+    state = ("tracestate", f"{FULL_STATE},dropped=1")
+
+    def write(address: str) -> None:
+        with SyncClient(address, timeout=20) as cache:
+            cache.set("k", b"v")
+            cache.invalidate_tag("t")
+
+    async with AsyncExitStack() as stack:
+        address, *_ = await three_nodes(stack)
+        async with grpc.aio.insecure_channel(address) as channel:
+            await cache_stub(channel).Set(SetRequest(key="k"), metadata=(*traceparent(1), state))
+        with get_tracer("shop").start_as_current_span("a", propagate.extract(dict([*traceparent(2), state]))):
+            async with Client(address, timeout=20) as cache:
+                await cache.set("k", b"v")
+                await cache.invalidate_tag("t")
+        with get_tracer("shop").start_as_current_span("b", propagate.extract(dict([*traceparent(3), state]))):
+            await asyncio.to_thread(write, address)
+    spans = list(chain(*collector.spans().values()))
+    assert all(named(spans, "replicate", trace) for trace in (1, 2, 3))
+    assert all(named(spans, "Service/InvalidateTag", trace) for trace in (2, 3))
+    assert {span.trace_state for span in spans} == {FULL_STATE}
+
+
+@pytest.mark.slow
+async def test_a_state_is_joined_and_shortened_and_an_invalid_one_is_ignored(
+    collector: Collector, caplog: pytest.LogCaptureFixture
+) -> None:
+    recorded = {
+        ("a=1 , ,t@v= 2", "c=3"): "a=1,t@v= 2,c=3",
+        (FULL_STATE,): FULL_STATE,
+        (f"{FULL_STATE}y",): FULL_STATE.partition(",")[0],
+        ("a=1,nonsense",): "",
+        ("A=1",): "",
+        ("a=1=2",): "",
+        ("a=1,a=2",): "",
+        ("a=" + "x" * 257,): "",
+        (",".join(f"k{number}=1" for number in range(33)),): "",
+    }
+    async with one_node() as stub:
+        for number, states in enumerate(recorded, 1):
+            headers = (*traceparent(number), *(("tracestate", state) for state in states))
+            await stub.Get(GetRequest(key="k"), metadata=headers)
+    assert [span.trace_state for span in collector.spans()["n1"]] == list(recorded.values())
+    assert not [record for record in caplog.records if record.name.startswith("opentelemetry")]
+
+
 async def test_the_log_records_of_a_batch_have_its_first_trace(caplog: pytest.LogCaptureFixture) -> None:
     """And what the next one logs has none."""
 
@@ -192,15 +249,15 @@ async def test_a_trace_contains_only_the_work_of_its_own_call(
 
         async def load(_: str) -> bytes:
             await other.touch("k", ttl=60)
-            contexts.append(untraced_context().run(traceparent_of_call))
-            contexts.append(traceparent_of_call())
+            contexts.append(untraced_context().run(trace_of_call))
+            contexts.append(trace_of_call())
             return b"v"
 
         await cache.get_or_load("k", load)
     names = {span.name.rpartition("/")[2] for span in collector.spans()["n1"]}
     assert names == {"Exchange get", "Exchange operations"}
     [call] = application.spans()
-    assert contexts == ["", traceparent_of(call)]
+    assert contexts == [None, Trace(traceparent_of(call))]
 
 
 def traceparent_of(span: ReadableSpan) -> str:
