@@ -27,8 +27,14 @@ from starlette.types import Scope
 from cacheservice.client.loading.read_through import load_options
 from cacheservice.client.spelling import shorten_tag
 from cacheservice.client.values.arguments import Duration, check_iterable, checked_milliseconds
+from cacheservice.contrib.refusals import retry_after
 from cacheservice.contrib.response_cache.exchange import Exchange, warn_once
-from cacheservice.contrib.response_cache.hooks import Installer, current_exchange, optional_exchange
+from cacheservice.contrib.response_cache.hooks import (
+    Installer,
+    current_exchange,
+    optional_exchange,
+    unavailable,
+)
 from cacheservice.contrib.response_cache.inputs import CLIENT
 from cacheservice.contrib.response_cache.policy import (
     CREDENTIALS,
@@ -38,7 +44,6 @@ from cacheservice.contrib.response_cache.policy import (
     path_tag,
 )
 from cacheservice.contrib.shared_client import SharedClient
-from cacheservice.errors import LoadFailed
 
 try:
     import fastapi
@@ -57,13 +62,14 @@ _decorated: WeakSet[Callable[..., Any]] = WeakSet()
 
 
 async def origin_busy_handler(_request: HTTPConnection, error: Exception) -> Response:
-    """Answers with status 503 and Retry-After: `app.add_exception_handler(OriginBusy, origin_busy_handler)`.
+    """An exception handler that answers a refused load with status 503 and Retry-After.
 
-    It is for routes that call cached functions. Those of a ResponseCache answer so by themselves.
+    It is not needed beside `ResponseCache.middleware`, which also covers the refusals in other middleware.
+    Without that, register it for LoadFailed and for ExceptionGroup. It raises any other error again.
     """
-    if not isinstance(error, LoadFailed):
+    if not (seconds := retry_after(error)):
         raise error
-    return Response("Service Unavailable", 503, {"Retry-After": str(error.retry_after)}, "text/plain")
+    return unavailable(seconds)
 
 
 class ResponseCache:
@@ -87,7 +93,10 @@ class ResponseCache:
     """
 
     middleware = Installer
-    """The cache's middleware, for `add_middleware` of the outermost application, in any position."""
+    """The cache's middleware, for `add_middleware` of the outermost application, in any position.
+
+    It also answers OriginBusy and LoadFailed with status 503 and Retry-After, on all routes.
+    """
 
     def __init__(
         self,

@@ -2,23 +2,27 @@
 
 The cache needs two places: outside all middleware, to see every read of the request and the final response,
 and inside all middleware, to record the response as the route has made it. A request that misses a hook
-bypasses the cache.
+bypasses the cache. Refused loads are answered in both places too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from contextvars import ContextVar
 from typing import Any, Final
 
 from starlette.applications import Starlette
+from starlette.middleware.errors import ServerErrorMiddleware
+from starlette.responses import Response
 from starlette.routing import Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from cacheservice.contrib.refusals import retry_after
 from cacheservice.contrib.response_cache.exchange import Exchange, warn_once
 from cacheservice.util.interruptions import raise_if_interrupted
 
 _SCOPE_KEY: Final = "cacheservice.exchange"
+_MAX_LAYERS: Final = 100
 
 _exchange: ContextVar[Exchange] = ContextVar("cacheservice_exchange")
 
@@ -46,11 +50,12 @@ class Installer:
         if application.middleware_stack is not None and not isinstance(
             application.middleware_stack, OuterHook
         ):
+            hook_middleware(application)
             application.middleware_stack = OuterHook(application.middleware_stack, self)
         # This request is past the new hook already.
         first = [middleware.cls for middleware in application.user_middleware[:1]]
         is_first = application is self.app or first == [Installer]  # type: ignore[comparison-overlap]
-        await OuterHook(self.app, self, is_first=is_first)(scope, receive, send)
+        await OuterHook(RefusalHook(self.app), self, is_first=is_first)(scope, receive, send)
 
 
 class OuterHook:
@@ -82,14 +87,45 @@ class OuterHook:
             scope.pop(_SCOPE_KEY, None)
 
 
+class RefusalHook:
+    """ASGI middleware that answers a refused load with status 503, unless the response has begun."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self.app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        has_begun = False
+
+        def send_on(message: Message) -> Awaitable[None]:
+            nonlocal has_begun
+            has_begun |= message["type"] == "http.response.start"
+            return send(message)
+
+        try:
+            await self.app(scope, receive, send_on)
+        except Exception as error:
+            if scope["type"] != "http" or has_begun or not (seconds := retry_after(error)):
+                raise
+            await unavailable(seconds)(scope, receive, send)
+
+
+def unavailable(seconds: int) -> Response:
+    """Returns the response to a refused load."""
+    return Response("Service Unavailable", 503, {"Retry-After": str(seconds)}, "text/plain")
+
+
 class RouterHook:
     """ASGI middleware between an application's middleware and its routes."""
 
     def __init__(self, router: Router) -> None:
         self.app = router.middleware_stack
         self._router = router
+        self._answering = RefusalHook(self._route)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await self._answering(scope, receive, send)
+
+    async def _route(self, scope: Scope, receive: Receive, send: Send) -> None:
         exchange: Exchange | None = scope.get(_SCOPE_KEY)
         if exchange is None:
             await self.app(scope, receive, send)
@@ -127,6 +163,19 @@ def hook_routers(router: Router) -> None:
         for route in router.routes:
             if isinstance(mounted := getattr(route, "app", None), Starlette):
                 hook_routers(mounted.router)
+                hook_middleware(mounted)
+
+
+def hook_middleware(application: Starlette) -> None:
+    """Installs a RefusalHook around the application's middleware, inside the layer that answers with 500."""
+    layer: object = application.middleware_stack
+    if layer is None:
+        application.add_middleware(RefusalHook)
+    # Instrumentation may have added layers on the outside, among them a second ServerErrorMiddleware.
+    for _ in range(_MAX_LAYERS):
+        if isinstance(layer, ServerErrorMiddleware) and not isinstance(layer.app, RefusalHook):
+            layer.app = RefusalHook(layer.app)
+        layer = getattr(layer, "app", None)
 
 
 def optional_exchange() -> Exchange | None:

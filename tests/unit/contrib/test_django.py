@@ -9,10 +9,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
 import pytest
+from django.core.cache.backends.redis import RedisSerializer
+from django.core.exceptions import ImproperlyConfigured
 
 pytest.importorskip("django")
 
@@ -328,6 +331,46 @@ def test_another_serializer_round_trips_values(node: str, serializer: Any) -> No
     cache.set("a", {"b": (1, 2)})
     assert cache.get("a") == {"b": [1, 2]}
     assert cache.get_or_set("c", True) is True
+
+
+class JsonWithOptions(Json):
+    """In the shape of django-redis's serializers."""
+
+    def __init__(self, options: dict[str, Any]) -> None:
+        assert options["timeout"] == 10
+
+
+@pytest.mark.parametrize("serializer", [json, JsonWithOptions, RedisSerializer])
+def test_the_serializers_of_the_redis_backends_work(node: str, serializer: Any) -> None:
+    cache, values = cache_at(node, "theirs", serializer=serializer), {"a": ["é"], "b": 1.5, "c": 2**70}
+    cache.set_many(values)
+    assert cache.get_many(values) == values
+
+
+def test_a_serializer_that_cannot_work_is_explained(node: str) -> None:
+    with pytest.raises(ImproperlyConfigured, match="serializer needs the methods dumps and loads"):
+        cache_at(node, serializer=object)
+    with pytest.raises(TypeError, match="dumps must return bytes or str, not list"):
+        cache_at(node, serializer=SimpleNamespace(dumps=list, loads=list)).set("a", "b")
+
+
+def test_one_error_says_what_to_write_for_each_option_of_redis() -> None:
+    advice = {
+        "CLIENT_CLASS": "remove it;",
+        "IGNORE_EXCEPTIONS": "'raise_errors'",
+        "SERIALIZER": "'serializer'",
+        "COMPRESSOR": "'compress_above'",
+        "SOCKET_TIMEOUT": "'timeout'",
+        "socket_timeout": "'timeout'",
+        "PASSWORD": "'tls'",
+        "db": "KEY_PREFIX",
+        "raise_erors": "raise_errors, ",
+    }
+    with pytest.raises(ImproperlyConfigured) as raised:
+        cache_at(NOBODY, **dict.fromkeys(advice, "secret"))
+    lines = dict(line.strip().split(": ", 1) for line in str(raised.value).splitlines()[1:])
+    assert lines.keys() == advice.keys()
+    assert all(advice[name] in line and "secret" not in line for name, line in lines.items())
 
 
 class Text:

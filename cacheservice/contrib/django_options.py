@@ -1,0 +1,47 @@
+"""Says what to write instead of the OPTIONS of django-redis and of Django's Redis backend."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from inspect import signature
+from typing import Final
+
+from django.core.exceptions import ImproperlyConfigured
+
+from cacheservice import SyncClient
+
+_OWN: Final = ("namespace", "serializer", "wait", "raise_errors")
+_KNOWN: Final = frozenset([*_OWN, *signature(SyncClient).parameters]) - {"targets"}
+
+_ADVICE: Final = {
+    "serializer": "rename it to 'serializer'",
+    "pickle_version": "write 'serializer': PickleSerializer(protocol), from cacheservice.contrib.django",
+    "compressor": "write 'compress_above' with a number of bytes",
+    "ignore_exceptions": "remove it, since True is the default; for False, write 'raise_errors': True",
+    "socket_timeout socket_connect_timeout": "write 'timeout', the seconds for the whole call",
+    "db": "remove it, and separate applications by KEY_PREFIX",
+    "username password credential_provider": "write 'tls' with a client certificate, by which nodes know you",
+    "ssl ssl_ca_certs ssl_ca_data ssl_cert_reqs ssl_certfile ssl_keyfile ssl_check_hostname": "write 'tls'",
+    "connection_pool_kwargs redis_client_kwargs": "remove it; TLS is set by 'tls', and timeouts by 'timeout'",
+    "sentinels sentinel_kwargs master_cache replica_read_only": (
+        "remove it, and name any nodes in LOCATION; the client follows failovers"
+    ),
+    "client_class redis_client_class parser_class connection_factory connection_pool_class pool_class"
+    " connection_class close_connection max_connections health_check_interval socket_keepalive"
+    " socket_keepalive_options retry retry_on_error retry_on_timeout": (
+        "remove it; the client manages its connections and retries"
+    ),
+    "max_entries cull_frequency": "remove it; the nodes evict by their max_memory",
+}
+"""By the names, in lower case, of the options that it is for."""
+
+
+def check_options(names: Iterable[str]) -> None:
+    """Raises ImproperlyConfigured, with advice for each, if any of the options is not the backend's."""
+    if lines := [f"\n  {name}: {_advice(name)}" for name in names if name not in _KNOWN]:
+        raise ImproperlyConfigured(f"CacheServiceCache does not have these OPTIONS:{''.join(lines)}")
+
+
+def _advice(name: str) -> str:
+    found = (advice for names, advice in _ADVICE.items() if name.lower() in names.split())
+    return next(found, f"remove it, or write one of {', '.join(sorted(_KNOWN))}")
