@@ -24,14 +24,40 @@ std::shared_ptr<grpc::Channel> Connect(const std::string& host_and_port, const s
   return grpc::CreateCustomChannel("dns:///" + host_and_port, grpc::InsecureChannelCredentials(), arguments);
 }
 
+// Do not end a lease with ClientContext::FromServerContext: others wait for it even if the caller has gone.
 std::unique_ptr<grpc::ClientContext> WithDeadline() {
   auto context = std::make_unique<grpc::ClientContext>();
   context->set_deadline(std::chrono::system_clock::now() + std::chrono::seconds(15));
   return context;
 }
 
+// Let your loader return UNAVAILABLE for a timeout or a lost connection, and NOT_FOUND and the like for a refusal.
+v1::ErrorKind KindOf(const grpc::Status& status) {
+  switch (status.error_code()) {
+    case grpc::UNAVAILABLE:
+    case grpc::DEADLINE_EXCEEDED:
+    case grpc::RESOURCE_EXHAUSTED:
+      return v1::ERROR_KIND_OUTAGE;
+    case grpc::ABORTED:  // An outage if the cache has refused a nested load.
+      return status.error_details().find("cacheservice") != std::string::npos ? v1::ERROR_KIND_OUTAGE
+                                                                              : v1::ERROR_KIND_OTHER;
+    case grpc::UNKNOWN:
+    case grpc::INTERNAL:
+    case grpc::CANCELLED:
+    case grpc::DATA_LOSS:
+      return v1::ERROR_KIND_OTHER;
+    default:
+      return v1::ERROR_KIND_ANSWER;
+  }
+}
+
 // Has no value if the row does not exist.
 using Row = std::optional<std::string>;
+
+template <typename Response>
+Row RowOf(const Response& found) {
+  return found.outcome() == v1::GET_OUTCOME_ABSENT ? Row() : Row(found.value());
+}
 
 grpc::Status Cached(v1::CacheService::Stub& cache, const std::string& key,
                     const std::function<grpc::Status(Row*)>& load, Row* row) {
@@ -40,8 +66,10 @@ grpc::Status Cached(v1::CacheService::Stub& cache, const std::string& key,
   v1::GetOrLeaseResponse found;
   grpc::Status status = cache.GetOrLease(WithDeadline().get(), request, &found);
   if (!status.ok()) return status;
-  *row = found.outcome() == v1::GET_OUTCOME_ABSENT ? Row() : Row(found.value());
-  if (found.lease_token().empty()) return status;
+  if (found.lease_token().empty()) {
+    *row = RowOf(found);
+    return status;
+  }
 
   Row loaded;
   status = load(&loaded);
@@ -50,9 +78,12 @@ grpc::Status Cached(v1::CacheService::Stub& cache, const std::string& key,
     release.set_key(key);
     release.set_lease_token(found.lease_token());
     release.set_error("the query failed");
+    release.set_error_kind(KindOf(status));
     v1::ReleaseLeaseResponse released;
     (void)cache.ReleaseLease(WithDeadline().get(), release, &released);
-    return found.outcome() == v1::GET_OUTCOME_MISS ? status : grpc::Status::OK;
+    if (!released.has_fallback()) return status;
+    *row = RowOf(released.fallback());
+    return grpc::Status::OK;
   }
   v1::SetRequest set;
   set.set_key(key);

@@ -13,21 +13,61 @@ from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 def cached(cache, key, load):
     """`load` returns bytes, or None if the row does not exist."""
     found = cache.GetOrLease(pb.GetOrLeaseRequest(key=key), timeout=15)
-    value = None if found.outcome == pb.GET_OUTCOME_ABSENT else found.value
     if not found.lease_token:
-        return value
+        return row_of(found)
     lease = {"key": key, "lease_token": found.lease_token}
     try:
         value = load()
     except Exception as error:
+        release = pb.ReleaseLeaseRequest(**lease, error=type(error).__name__, error_kind=kind_of(error))
         with suppress(grpc.RpcError):
-            cache.ReleaseLease(pb.ReleaseLeaseRequest(**lease, error=type(error).__name__), timeout=5)
-        if found.outcome == pb.GET_OUTCOME_MISS:
-            raise
-    else:
-        with suppress(grpc.RpcError):
-            cache.Set(pb.SetRequest(**lease, value=value, absent=value is None, ttl_seconds=300), timeout=5)
+            released = cache.ReleaseLease(release, timeout=5)
+            if released.HasField("fallback"):
+                return row_of(released.fallback)
+        raise
+    with suppress(grpc.RpcError):
+        cache.Set(pb.SetRequest(**lease, value=value, absent=value is None, ttl_seconds=300), timeout=5)
     return value
+
+
+def row_of(found):
+    return None if found.outcome == pb.GET_OUTCOME_ABSENT else found.value
+
+
+def kind_of(error):
+    """Add the errors of your own database driver, HTTP client and framework."""
+    if isinstance(error, grpc.RpcError):
+        return kind_of_status(error)
+    response = getattr(error, "response", error)
+    status = getattr(response, "status_code", None) or getattr(response, "status", None)
+    if isinstance(status, int) and status >= 400:
+        return pb.ERROR_KIND_OUTAGE if status in (408, 429) or status >= 500 else pb.ERROR_KIND_ANSWER
+    names = {each.__name__ for each in type(error).__mro__}
+    if names & {"Http404", "PermissionDenied", "ObjectDoesNotExist", "NoResultFound"}:
+        return pb.ERROR_KIND_ANSWER
+    if names & {
+        "TimeoutError",
+        "Timeout",
+        "ConnectionError",
+        "gaierror",
+        "TransportError",
+        "OperationalError",
+    }:
+        return pb.ERROR_KIND_OUTAGE
+    return pb.ERROR_KIND_OTHER
+
+
+def kind_of_status(error):
+    match error.code().name:
+        case "UNAVAILABLE" | "DEADLINE_EXCEEDED" | "RESOURCE_EXHAUSTED":
+            return pb.ERROR_KIND_OUTAGE
+        case "ABORTED" if b"cacheservice" in dict(error.trailing_metadata()).get(
+            "grpc-status-details-bin", b""
+        ):
+            return pb.ERROR_KIND_OUTAGE  # The cache has refused a nested load.
+        case "UNKNOWN" | "INTERNAL" | "CANCELLED" | "ABORTED" | "DATA_LOSS":
+            return pb.ERROR_KIND_OTHER
+    return pb.ERROR_KIND_ANSWER
 
 
 def connect(host_and_port, service_config):

@@ -5,15 +5,23 @@ package main
 
 import (
 	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
 	"fmt"
 	"log"
+	"net"
 	"os"
+	"regexp"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	_ "google.golang.org/grpc/health" // Without it, grpc-go skips health checks.
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
 
 	pb "cacheservice/v1"
 )
@@ -40,31 +48,70 @@ func cached(ctx context.Context, cache pb.CacheServiceClient, key string, load l
 	if err != nil {
 		return nil, false, err
 	}
-	if token := found.LeaseToken; len(token) > 0 {
-		value, exists, err := load(ctx)
-		// Others wait for this lease, so end it even if the caller has gone.
-		ending, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
-		defer cancel()
-		if err == nil {
-			quietly(cache.Set(ending, &pb.SetRequest{Key: key, LeaseToken: token, Value: value, Absent: !exists, TtlSeconds: 300}))
-			return value, exists, nil
-		}
-		release := &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token}
-		if ctx.Err() == nil { // A caller that has gone says nothing about the database.
-			release.Error = fmt.Sprintf("%T", err)
-		}
-		quietly(cache.ReleaseLease(ending, release))
-		if found.Outcome == pb.GetOutcome_GET_OUTCOME_MISS {
-			return nil, false, err
-		}
+	token := found.LeaseToken
+	if len(token) == 0 {
+		return found.Value, found.Outcome != pb.GetOutcome_GET_OUTCOME_ABSENT, nil
 	}
-	return found.Value, found.Outcome != pb.GetOutcome_GET_OUTCOME_ABSENT, nil
+	value, exists, err := load(ctx)
+	// Others wait for this lease, so end it even if the caller has gone.
+	ending, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
+	defer cancel()
+	if err == nil {
+		quietly(cache.Set(ending, &pb.SetRequest{Key: key, LeaseToken: token, Value: value, Absent: !exists, TtlSeconds: 300}))
+		return value, exists, nil
+	}
+	release := &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token}
+	if ctx.Err() == nil { // A caller that has gone says nothing about the database.
+		release.Error, release.ErrorKind = fmt.Sprintf("%T", err), kindOf(err)
+	}
+	if old := quietly(cache.ReleaseLease(ending, release)).GetFallback(); old != nil && release.Error != "" {
+		return old.Value, old.Outcome != pb.GetOutcome_GET_OUTCOME_ABSENT, nil
+	}
+	return nil, false, err
 }
 
-func quietly(_ any, err error) {
+func quietly[T any](response T, err error) T {
 	if err != nil {
 		log.Print("cache: ", err)
 	}
+	return response
+}
+
+// kindOf says what a loader's error means. Add the errors of your own database driver and HTTP client.
+func kindOf(err error) pb.ErrorKind {
+	if failure, ok := status.FromError(err); ok {
+		return kindOfStatus(failure)
+	}
+	if errors.Is(err, sql.ErrNoRows) {
+		return pb.ErrorKind_ERROR_KIND_ANSWER
+	}
+	var network *net.OpError
+	var database interface{ SQLState() string }
+	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, driver.ErrBadConn) || errors.As(err, &network) ||
+		errors.As(err, &database) && operational.MatchString(database.SQLState()) {
+		return pb.ErrorKind_ERROR_KIND_OUTAGE
+	}
+	return pb.ErrorKind_ERROR_KIND_OTHER
+}
+
+// operational matches the SQLSTATEs of lost connections, exhausted resources, and cancelled statements.
+var operational = regexp.MustCompile(`^(08|53|57)`)
+
+func kindOfStatus(failure *status.Status) pb.ErrorKind {
+	switch failure.Code() {
+	case codes.Unavailable, codes.DeadlineExceeded, codes.ResourceExhausted:
+		return pb.ErrorKind_ERROR_KIND_OUTAGE
+	case codes.Unknown, codes.Internal, codes.Canceled, codes.DataLoss:
+		return pb.ErrorKind_ERROR_KIND_OTHER
+	case codes.Aborted:
+		for _, detail := range failure.Details() {
+			if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Domain == "cacheservice" {
+				return pb.ErrorKind_ERROR_KIND_OUTAGE // The cache has refused a nested load.
+			}
+		}
+		return pb.ErrorKind_ERROR_KIND_OTHER
+	}
+	return pb.ErrorKind_ERROR_KIND_ANSWER
 }
 
 func query(context.Context) ([]byte, bool, error) {

@@ -2,14 +2,21 @@ package main
 
 import (
 	"context"
+	"crypto/rand"
+	"database/sql"
+	"errors"
+	"fmt"
 	"io"
 	"net"
 	"os"
 	"strings"
 	"testing"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	pb "cacheservice/v1"
 )
@@ -38,6 +45,41 @@ func relay(listener net.Listener, address string) (pings int) {
 			pings++
 		}
 		io.CopyN(io.Discard, sent, int64(header[0])<<16|int64(header[1])<<8|int64(header[2]))
+	}
+}
+
+type sqlState string
+
+func (s sqlState) Error() string    { return string(s) }
+func (s sqlState) SQLState() string { return string(s) }
+
+func TestOnlyAnOutageGetsTheOldValue(t *testing.T) {
+	address, _, _ := strings.Cut(os.Getenv("CACHESERVICE_TARGET"), ",")
+	if address == "" {
+		t.Skip("CACHESERVICE_TARGET is not set")
+	}
+	conn := must(connect(address, string(must(os.ReadFile("../../../service-config-no-hedging.json")))))
+	defer conn.Close()
+	cache := pb.NewCacheServiceClient(conn)
+	_, refused := net.Dial("tcp", "127.0.0.1:1")
+	busy := must(status.New(codes.Aborted, "").WithDetails(&errdetails.ErrorInfo{Domain: "cacheservice"})).Err()
+	for failure, isOutage := range map[error]bool{
+		refused: true, busy: true, context.DeadlineExceeded: true, sqlState("57014"): true,
+		sql.ErrNoRows: false, io.EOF: false, sqlState("42501"): false,
+		status.Error(codes.Unavailable, ""):      true,
+		status.Error(codes.PermissionDenied, ""): false,
+		status.Error(codes.Aborted, ""):          false,
+	} {
+		key := "stubs:" + rand.Text()
+		must(cache.Set(t.Context(), &pb.SetRequest{Key: key, Value: []byte("old"), TtlSeconds: 0.001, StaleSeconds: 600}))
+		for must(cache.Get(t.Context(), &pb.GetRequest{Key: key})).Outcome == pb.GetOutcome_GET_OUTCOME_HIT {
+		}
+		value, _, err := cached(t.Context(), cache, key, func(context.Context) ([]byte, bool, error) {
+			return nil, false, fmt.Errorf("query: %w", failure)
+		})
+		if isOutage && string(value) != "old" || !isOutage && !errors.Is(err, failure) {
+			t.Errorf("%v: got %q, %v", failure, value, err)
+		}
 	}
 }
 

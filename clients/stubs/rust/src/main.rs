@@ -1,11 +1,16 @@
 //! `example HOST:PORT` reads a value twice, and loads it once.
 
+use std::io;
+use std::iter::successors;
 use std::time::Duration;
 
 use protos::cacheservice::v1::cache_service_client::CacheServiceClient;
-use protos::cacheservice::v1::{GetOrLeaseRequest, GetOutcome, ReleaseLeaseRequest, SetRequest};
-use tonic::Request;
+use protos::cacheservice::v1::{
+    ErrorKind, GetOrLeaseRequest, GetOutcome, ReleaseLeaseRequest, SetRequest,
+};
+use tokio::time::error::Elapsed;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
 
 #[allow(dead_code)]
 mod protos {
@@ -21,26 +26,35 @@ fn with_deadline<T>(message: T) -> Request<T> {
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// `load` returns `None` if the row does not exist.
+/// `None` if the row does not exist.
+type Row = Option<Vec<u8>>;
+
 async fn cached(
-    cache: &mut CacheServiceClient<Channel>,
+    cache: &CacheServiceClient<Channel>,
     key: &str,
-    load: impl Future<Output = Result<Option<Vec<u8>>, Error>>,
-) -> Result<Option<Vec<u8>>, Error> {
+    load: impl Future<Output = Result<Row, Error>> + Send + 'static,
+) -> Result<Row, Error> {
+    // Others wait for the lease, so a task of its own ends it even if this future is dropped.
+    tokio::spawn(get_or_load(cache.clone(), key.into(), load)).await?
+}
+
+async fn get_or_load(
+    mut cache: CacheServiceClient<Channel>,
+    key: String,
+    load: impl Future<Output = Result<Row, Error>>,
+) -> Result<Row, Error> {
     let get = GetOrLeaseRequest {
-        key: key.into(),
+        key: key.clone(),
         ..Default::default()
     };
     let found = cache.get_or_lease(with_deadline(get)).await?.into_inner();
-    let outcome = found.outcome();
-    let value = (outcome != GetOutcome::Absent).then_some(found.value);
     if found.lease_token.is_empty() {
-        return Ok(value);
+        return Ok((found.outcome() != GetOutcome::Absent).then_some(found.value));
     }
     match load.await {
         Ok(row) => {
             let set = SetRequest {
-                key: key.into(),
+                key,
                 lease_token: found.lease_token,
                 value: row.clone().unwrap_or_default(),
                 absent: row.is_none(),
@@ -53,21 +67,52 @@ async fn cached(
         }
         Err(error) => {
             let release = ReleaseLeaseRequest {
-                key: key.into(),
+                key,
                 lease_token: found.lease_token,
                 error: "the query failed".into(),
+                error_kind: kind_of(&*error).into(),
                 ..Default::default()
             };
-            let _ = cache.release_lease(with_deadline(release)).await;
-            match outcome {
-                GetOutcome::Miss => Err(error),
-                _ => Ok(value),
+            let released = cache.release_lease(with_deadline(release)).await;
+            match released.ok().and_then(|each| each.into_inner().fallback) {
+                Some(old) => Ok((old.outcome() != GetOutcome::Absent).then_some(old.value)),
+                None => Err(error),
             }
         }
     }
 }
 
-async fn query() -> Result<Option<Vec<u8>>, Error> {
+/// Add the errors of your own database driver and HTTP client. The outermost one that is known decides.
+fn kind_of(error: &(dyn std::error::Error + 'static)) -> ErrorKind {
+    use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, TimedOut};
+    for cause in successors(Some(error), |each| each.source()).take(10) {
+        if let Some(status) = cause.downcast_ref() {
+            return kind_of_status(status);
+        }
+        let io_kind = cause.downcast_ref().map(io::Error::kind);
+        let is_lost = matches!(
+            io_kind,
+            Some(BrokenPipe | ConnectionRefused | ConnectionReset)
+        );
+        if is_lost || io_kind == Some(TimedOut) || cause.is::<Elapsed>() {
+            return ErrorKind::Outage;
+        }
+    }
+    ErrorKind::Other
+}
+
+fn kind_of_status(status: &Status) -> ErrorKind {
+    use tonic::Code::*;
+    let is_from_cache = String::from_utf8_lossy(status.details()).contains("cacheservice");
+    match status.code() {
+        Unavailable | DeadlineExceeded | ResourceExhausted => ErrorKind::Outage,
+        Aborted if is_from_cache => ErrorKind::Outage, // It has refused a nested load.
+        Unknown | Internal | Cancelled | Aborted | DataLoss => ErrorKind::Other,
+        _ => ErrorKind::Answer,
+    }
+}
+
+async fn query() -> Result<Row, Error> {
     println!("querying the database");
     Ok(Some("Ada".into()))
 }
@@ -80,10 +125,10 @@ async fn main() -> Result<(), Error> {
         .http2_keep_alive_interval(Duration::from_secs(10))
         .keep_alive_timeout(Duration::from_secs(5))
         .connect_lazy();
-    let mut cache = CacheServiceClient::new(channel).max_decoding_message_size(32 << 20);
+    let cache = CacheServiceClient::new(channel).max_decoding_message_size(32 << 20);
 
     for _ in 0..2 {
-        let row = cached(&mut cache, "user:1", query()).await?;
+        let row = cached(&cache, "user:1", query()).await?;
         println!("{}", String::from_utf8(row.ok_or("no such user")?)?);
     }
     Ok(())

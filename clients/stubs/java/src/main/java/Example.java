@@ -1,5 +1,6 @@
 import cacheservice.v1.CacheServiceGrpc;
 import cacheservice.v1.CacheServiceGrpc.CacheServiceBlockingStub;
+import cacheservice.v1.ErrorKind;
 import cacheservice.v1.GetOrLeaseRequest;
 import cacheservice.v1.GetOutcome;
 import cacheservice.v1.ReleaseLeaseRequest;
@@ -7,16 +8,29 @@ import cacheservice.v1.SetRequest;
 import com.google.gson.Gson;
 import com.google.gson.reflect.TypeToken;
 import com.google.protobuf.ByteString;
+import io.grpc.Context;
 import io.grpc.Grpc;
 import io.grpc.InsecureChannelCredentials;
 import io.grpc.ManagedChannel;
+import io.grpc.Status;
+import io.grpc.StatusException;
 import io.grpc.StatusRuntimeException;
+import io.grpc.protobuf.StatusProto;
 import java.io.IOException;
+import java.net.SocketException;
+import java.net.SocketTimeoutException;
+import java.net.UnknownHostException;
+import java.net.http.HttpTimeoutException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.sql.SQLException;
+import java.sql.SQLTimeoutException;
+import java.sql.SQLTransientConnectionException;
 import java.util.Map;
+import java.util.NoSuchElementException;
 import java.util.concurrent.Callable;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 
 /** {@code Example HOST:PORT SERVICE_CONFIG} reads a value twice, and loads it once. */
 public class Example {
@@ -35,29 +49,64 @@ public class Example {
   static ByteString cached(CacheServiceBlockingStub cache, String key, Callable<ByteString> load) throws Exception {
     var request = GetOrLeaseRequest.newBuilder().setKey(key).build();
     var found = cache.withDeadlineAfter(15, TimeUnit.SECONDS).getOrLease(request);
-    var value = found.getOutcome() == GetOutcome.GET_OUTCOME_ABSENT ? null : found.getValue();
     var token = found.getLeaseToken();
-    if (token.isEmpty()) return value;
+    if (token.isEmpty()) return found.getOutcome() == GetOutcome.GET_OUTCOME_ABSENT ? null : found.getValue();
+    ByteString value;
     try {
       value = load.call();
     } catch (Exception error) {
-      var release = ReleaseLeaseRequest.newBuilder().setKey(key).setLeaseToken(token).setError(error.getClass().getName());
-      quietly(() -> cache.withDeadlineAfter(5, TimeUnit.SECONDS).releaseLease(release.build()));
-      if (found.getOutcome() == GetOutcome.GET_OUTCOME_MISS) throw error;
-      return value;
+      var release = ReleaseLeaseRequest.newBuilder().setKey(key).setLeaseToken(token);
+      // A caller that has gone says nothing about the database.
+      if (!Context.current().isCancelled()) release.setError(error.getClass().getName()).setErrorKind(kindOf(error));
+      var released = endLease(() -> cache.withDeadlineAfter(5, TimeUnit.SECONDS).releaseLease(release.build()));
+      if (released == null || !released.hasFallback()) throw error;
+      var old = released.getFallback();
+      return old.getOutcome() == GetOutcome.GET_OUTCOME_ABSENT ? null : old.getValue();
     }
     var set = SetRequest.newBuilder().setKey(key).setLeaseToken(token).setTtlSeconds(300).setAbsent(value == null);
     if (value != null) set.setValue(value);
-    quietly(() -> cache.withDeadlineAfter(5, TimeUnit.SECONDS).set(set.build()));
+    endLease(() -> cache.withDeadlineAfter(5, TimeUnit.SECONDS).set(set.build()));
     return value;
   }
 
-  static void quietly(Runnable call) {
+  /** Others wait for the lease, so this makes the call even if the caller has gone. Returns null if it fails. */
+  static <T> T endLease(Callable<T> call) throws Exception {
+    var wasInterrupted = Thread.interrupted();
     try {
-      call.run();
+      return Context.current().fork().call(call);
     } catch (StatusRuntimeException error) {
       System.err.println("cache: " + error.getMessage());
+      return null;
+    } finally {
+      if (wasInterrupted) Thread.currentThread().interrupt();
     }
+  }
+
+  /** Add the errors of your own HTTP client and framework. The outermost one that is known decides. */
+  static ErrorKind kindOf(Throwable error) {
+    for (int depth = 0; error != null && depth < 10; depth++, error = error.getCause()) {
+      if (error instanceof StatusRuntimeException || error instanceof StatusException) return kindOfStatus(error);
+      var state = error instanceof SQLException sql ? String.valueOf(sql.getSQLState()) : "";
+      if (error instanceof NoSuchElementException || state.startsWith("02")) return ErrorKind.ERROR_KIND_ANSWER;
+      if (error instanceof TimeoutException || error instanceof SocketTimeoutException
+          || error instanceof HttpTimeoutException || error instanceof SocketException
+          || error instanceof UnknownHostException || error instanceof SQLTimeoutException
+          || error instanceof SQLTransientConnectionException || state.matches("(08|53|57)...")) {
+        return ErrorKind.ERROR_KIND_OUTAGE;
+      }
+    }
+    return ErrorKind.ERROR_KIND_OTHER;
+  }
+
+  static ErrorKind kindOfStatus(Throwable error) {
+    return switch (Status.fromThrowable(error).getCode()) {
+      case UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED -> ErrorKind.ERROR_KIND_OUTAGE;
+      case ABORTED -> // An outage if the cache has refused a nested load.
+          String.valueOf(StatusProto.fromThrowable(error).getDetailsList()).contains("cacheservice")
+              ? ErrorKind.ERROR_KIND_OUTAGE : ErrorKind.ERROR_KIND_OTHER;
+      case UNKNOWN, INTERNAL, CANCELLED, DATA_LOSS -> ErrorKind.ERROR_KIND_OTHER;
+      default -> ErrorKind.ERROR_KIND_ANSWER;
+    };
   }
 
   static ByteString query() {
