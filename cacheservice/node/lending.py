@@ -103,12 +103,12 @@ class Lending:
         origin.on_change = changed.set
         while True:
             changed.clear()
-            due = origin.next_report(self._now())
-            if due <= self._now():
+            now = self._now()
+            if (due := origin.next_report(now)) <= now:
                 await self._report(name, origin)
                 continue
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if due == inf else max(0.001, due - self._now())):
+                async with asyncio.timeout(None if due == inf else max(0.001, due - now)):
                     await changed.wait()
 
     async def _report(self, name: str, origin: NodeOrigin) -> None:

@@ -191,21 +191,23 @@ class NodeOrigin:
         self.on_change()
 
     def next_report(self, now: float) -> float:
-        """Returns when to report to the lender, or to call this again; inf if only a change matters."""
-        borrower = self._borrower
-        if borrower is None:
-            return inf
+        """Returns when to report to the lender, or to call this again; inf if only a change matters.
+
+        Also wakes the callers whose turn has come because a permit has lapsed.
+        """
         self._wake(now)
-        running, need = self.rule.running(now), self._need()
+        borrower, running, need = self._borrower, self.rule.running(now), self._need()
+        due = self.rule.next_end if self._watches_ends() else inf
+        if self._woken:
+            due = min(due, next(iter(self._woken.values())) + WAKING_SECONDS)
+        if borrower is None:
+            return due
         if self.is_silent:
-            return self._asks_again_at if running or need else inf
+            return min(due, self._asks_again_at) if running or need else due
         lacks = need > borrower.spare(running)
         if (lacks and not borrower.is_queued()) or borrower.has_news(running, need, self._running_queries()):
             return now
-        due = self._asks_again_at if lacks else inf
-        if self._woken:
-            due = min(due, next(iter(self._woken.values())) + WAKING_SECONDS)
-        return due if borrower.is_block else min(due, self.rule.next_end)
+        return min(due, self._asks_again_at) if lacks else due
 
     def report(self, now: float) -> Report:
         assert self._borrower is not None
@@ -268,8 +270,12 @@ class NodeOrigin:
             self._wish = True
             self.on_change()
 
+    def _watches_ends(self) -> bool:
+        """Whether a permit that becomes free is to be passed on."""
+        return len(self._sleepers) > 0 or (self._borrower is not None and not self._borrower.is_block)
+
     def _changed(self) -> None:
-        if self._borrower is not None and (self.is_silent or self._sleepers or not self._borrower.is_block):
+        if self.is_silent or self._woken or self._watches_ends():
             self.on_change()
 
     def _running_queries(self) -> tuple[int, ...]:

@@ -36,8 +36,8 @@ KEYS = {name: keys_owned_by(name) for name in NAMES}
 SILENCE_SECONDS = 0.25
 
 
-async def limited(limit: int) -> Cluster:
-    cluster = await Cluster(namespaces=Namespaces(replace(POLICY, max_concurrent_loads=limit))).start()
+async def limited(limit: int, *names: str) -> Cluster:
+    cluster = await Cluster(namespaces=Namespaces(replace(POLICY, max_concurrent_loads=limit))).start(*names)
     cluster.travel_ms = {"borrow": 1, "lend": 1}
     return cluster
 
@@ -158,10 +158,11 @@ async def test_a_caller_that_has_left_keeps_no_permit_from_others() -> None:
     assert seconds < 0.1
 
 
-async def test_a_permit_that_lapses_goes_to_another_node() -> None:
-    cluster = await limited(1)
+@pytest.mark.parametrize("names", [NAMES, ("n1",)], ids=len)
+async def test_a_permit_that_lapses_goes_to_a_waiting_caller_at_once(names: tuple[str, ...]) -> None:
+    cluster = await limited(1, *names)
     assert await leases(cluster, "n1", 1, flags=SHORT_FIRST)
-    [found], seconds = await timed(wait_for(cluster, "n2", KEYS["n2"][0]))
+    [found], seconds = await timed(wait_for(cluster, names[-1], KEYS["n2"][0]))
     assert found.lease
     assert seconds < 1.01
 
