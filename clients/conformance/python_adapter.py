@@ -6,9 +6,12 @@ import asyncio
 import json
 import sys
 from contextvars import ContextVar
+from email.message import Message
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from urllib.error import HTTPError
 
 from cacheservice import Client, JsonCodec, Tls, recently_changed
 from cacheservice.client.locks import Lock
@@ -23,6 +26,21 @@ class LoaderError(Exception):
     reason = "LOADER_ERROR"
 
 
+def _real_error(kind: str, text: str) -> Exception:
+    name, _, code = kind.partition(":")
+    if name == "http":
+        return HTTPError("http://origin/", int(code), text, Message(), None)
+    if name == "grpc":
+        from grpc import StatusCode, aio
+
+        return aio.AioRpcError(StatusCode[code], aio.Metadata(), aio.Metadata(), text)
+    if name == "no_rows":
+        from sqlalchemy.exc import NoResultFound
+
+        return NoResultFound(text)
+    return {"": Exception, "timeout": TimeoutError, "connection": ConnectionRefusedError}[name](text)
+
+
 class Operations:
     """The operations that need more than a call of the client's method with the same name."""
 
@@ -35,7 +53,15 @@ class Operations:
         self._wait: dict[str, Any] = {}
         self._locks: dict[str, Lock] = {}
 
-    async def open(self, ca_file: str = "", token: str = "", **options: Any) -> None:
+    async def open(
+        self, ca_file: str = "", token: str = "", outage_text: str = "", answer_text: str = "", **options: Any
+    ) -> None:
+        def is_outage(error: BaseException) -> bool | None:
+            verdicts = ((outage_text, True), (answer_text, False))
+            return next((verdict for text, verdict in verdicts if text and text in str(error)), None)
+
+        if outage_text or answer_text:
+            options["is_outage"] = is_outage
         self._wait = {"wait": options.pop("wait")} if "wait" in options else {}
         self._token_file.write_text(token)
         tls = Tls(ca_file, token=self._token_file if token else None) if ca_file else None
@@ -82,33 +108,49 @@ class Operations:
             raise InvalidArgument(str(error)) from None
 
     async def get_or_load(self, key: str, deadline: float | None = None, **options: Any) -> Any:
-        call = _request_id.get()
         if options.pop("deaf", False):  # No coroutine can miss the cancellation of its own task.
             options["background"] = True
 
-        async def load(_key: str) -> Any:
-            loaded = self._loads[call] = asyncio.Future()
-            _write(id=call, event="load", recently_changed=recently_changed())
-            try:
-                await asyncio.shield(loaded)
-            except asyncio.CancelledError:
-                _write(id=call, event="stop")
-            return await self._end_load(**await loaded)
-
+        load = partial(self._load, _request_id.get())
         try:
             async with asyncio.timeout(deadline):
                 return await self.cache.get_or_load(key, load, **self._wait, **options)
-        except TimeoutError:
-            raise DeadlineExceeded("the caller's deadline has passed") from None
+        except Exception as error:
+            if hasattr(error, "loader_text"):
+                raise LoaderError(error.loader_text) from None
+            if isinstance(error, TimeoutError):
+                raise DeadlineExceeded("the caller's deadline has passed") from None
+            raise
 
-    async def loaded(self, call: int, **outcome: Any) -> None:
-        self._loads.pop(call).set_result(outcome)
+    async def _load(self, call: int, _key: str) -> Any:
+        loaded = self._loads[call] = asyncio.Future()
+        _write(id=call, event="load", recently_changed=recently_changed())
+        try:
+            await asyncio.shield(loaded)
+        except asyncio.CancelledError:
+            _write(id=call, event="stop")
+        return await self._end_load(**await loaded)
+
+    async def loaded(self, call: int, hold: bool = False, **outcome: Any) -> None:
+        self._loads.pop(call).set_result(outcome | {"nested_call": _request_id.get() if hold else 0})
 
     async def _end_load(
-        self, value: Any = None, error: str = "", nested: str = "", read: str = "", unencodable: bool = False
+        self,
+        *,
+        nested_call: int,
+        value: Any = None,
+        error: str = "",
+        error_kind: str = "",
+        nested: str = "",
+        read: str = "",
+        unencodable: bool = False,
     ) -> Any:
         if error:
-            raise LoaderError(error)
+            failure = _real_error(error_kind, error)
+            vars(failure)["loader_text"] = error
+            raise failure
+        if nested_call:
+            return await self.cache.get_or_load(nested, partial(self._load, nested_call))
         if unencodable:
             return object()
         if read:

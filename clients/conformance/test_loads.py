@@ -69,7 +69,9 @@ async def test_a_lease_is_renewed(clients: list[Adapter], raw: Client) -> None:
         assert await call == 1
 
 
-@pytest.mark.parametrize(("outcome", "result"), [({"value": 2}, 2), ({"error": "no database"}, 1)])
+@pytest.mark.parametrize(
+    ("outcome", "result"), [({"value": 2}, 2), ({"error": "no database", "error_kind": "timeout"}, 1)]
+)
 async def test_one_caller_refreshes_within_its_call(
     client: Adapter, raw: Client, key: str, outcome: dict[str, object], result: int
 ) -> None:

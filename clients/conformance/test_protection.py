@@ -6,7 +6,7 @@ No client lets a test set its clock, so the scenarios that need time play in all
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack
 from itertools import count
 from typing import Any
@@ -26,11 +26,10 @@ from cacheservice.server.gateway import Gateway
 from cacheservice.testing import LocalCluster, free_port
 from cacheservice.v1.cluster_pb2 import DescribeRequest
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling
+from clients.conformance.loads import assert_held_back, begin, end, in_each, leave, load, new_key
 from clients.conformance.stored import HOUR_MS, ask_for_lease, take_lease, until_stored
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
-
-_numbers = count()
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -41,56 +40,6 @@ async def cluster() -> AsyncIterator[LocalCluster]:
         1, lease_seconds=3_600, namespaces={"users": limited, "orders": limited}
     ) as cluster:
         yield cluster
-
-
-def new_key(namespace: str) -> str:
-    return f"{namespace}:{next(_numbers)}"
-
-
-async def in_each(clients: list[Adapter], play: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-    """Plays a scenario with all clients at once, and lets each end even if another fails."""
-    for error in await asyncio.gather(*(play(each, *arguments) for each in clients), return_exceptions=True):
-        if error is not None:
-            raise error
-
-
-async def begin(client: Adapter, namespace: str, loads: int) -> list[Call]:
-    """Returns calls whose loaders are all running."""
-    calls = [client("get_or_load", key=new_key(namespace)) for _ in range(loads)]
-    async with asyncio.timeout(WAIT_SECONDS):
-        assert {await client.next_load() for _ in calls} == {call.id for call in calls}
-    return calls
-
-
-async def load(client: Adapter, key: str, **options: Any) -> Call:
-    call = client("get_or_load", key=key, **options)
-    assert await client.next_load() == call.id
-    return call
-
-
-async def leave(client: Adapter, calls: list[Call]) -> None:
-    """Cancels the calls. Their loaders go on."""
-    await asyncio.gather(*(client("cancel", call=call.id) for call in calls))
-    async with asyncio.timeout(WAIT_SECONDS):
-        assert {await client.stops.get() for _ in calls} == {call.id for call in calls}
-
-
-async def end(client: Adapter, calls: list[Call], **outcome: Any) -> None:
-    await asyncio.gather(*(client("loaded", call=call.id, **outcome) for call in calls))
-    await asyncio.gather(*calls, return_exceptions=True)
-
-
-async def assert_held_back(
-    client: Adapter, namespace: str, why: str, limit: str = "wait_ms", reason: str = "ORIGIN_BUSY"
-) -> None:
-    for doublings in range(7):  # A caller may give up before it has learnt why.
-        with pytest.raises(CallError) as error:
-            await client("get_or_load", key=new_key(namespace), **{limit: 50 << doublings})
-        assert client.loads.empty(), client
-        if why in str(error.value):
-            assert error.match(reason)
-            return
-    raise error.value
 
 
 async def a_place_is_held_until_the_loader_ends(client: Adapter, namespace: str, why: str) -> None:

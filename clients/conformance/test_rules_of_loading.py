@@ -64,9 +64,9 @@ class Callers:
         await self.process_of[call]("loaded", call=call.id, **outcome)
         return await call
 
-    async def fail(self, call: Call) -> None:
+    async def fail(self, call: Call, **kind: str) -> None:
         with pytest.raises(CallError, match=f"LOADER_ERROR: error {call.id} "):
-            await self.finish(call, error=f"error {call.id}")
+            await self.finish(call, error=f"error {call.id}", **kind)
 
     async def _misses(self) -> int:
         node = self._raw.nodes.at(self._raw.nodes.targets[0])
@@ -151,6 +151,13 @@ async def test_after_a_quick_failure_each_caller_runs_its_own_loader(callers: Ca
     assert await callers.finish(side_by_side.pop(), value=1) == 1
     for call in side_by_side:
         await callers.fail(call)
+
+
+async def test_after_answers_each_caller_runs_its_own_loader(callers: Callers, key: str) -> None:
+    first, waiting = await callers.crowd(f"slow:{key}")
+    await callers.fail(first, error_kind="http:403")
+    for _ in waiting:
+        await callers.fail(await callers.next_loading(), error_kind="http:403")
 
 
 @pytest.mark.parametrize("namespace", ["quick", "slow"])
