@@ -132,7 +132,8 @@ class ResponseCache:
 
         One request across all processes computes a missing response, while the others wait for it. For
         `stale` seconds more they get the old one meanwhile, and for `stale_if_error` seconds if the route
-        fails with an exception or a status from 500 on. Middleware and dependencies run for every request.
+        fails with an exception, or the status 408, 429 or 5xx. Any other 4xx is never replaced. Middleware
+        and dependencies run for every request.
 
         Requests get the same response only if they agree in URL, headers and client address, except for
         `ignore_headers`. Requests with Authorization, Cookie or a request id bypass the cache.

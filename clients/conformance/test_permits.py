@@ -118,7 +118,8 @@ async def test_a_nested_load_needs_a_permit_while_no_node_responds(adapter: Adap
     async with AsyncExitStack() as opened:
         async with LocalCluster(1, **settings([adapter])) as cluster:
             client = await opened.enter_async_context(adapter.opened(*cluster.addresses))
-            await end(client, await begin(client, "any", 1), value=1)
+            calls = await begin(client, "any", 1)
+            await end(client, calls, nested=new_key(f"partner_{client}"), value=1)  # It learns the origins.
         await play_nested_loads(client)
 
 

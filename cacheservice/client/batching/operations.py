@@ -96,9 +96,9 @@ class GetOrLease(Operation):
         if response.outcome != _MISS:
             return without_lease(_value_in(response), True)
         lease_ms, is_recent, _ = response.numbers
+        token, ticket = response.value, response.version
         return new_tuple(
-            LeasedRead,
-            (None, False, response.value, None, None, lease_ms, is_recent > 0, False, response.version, 0),
+            LeasedRead, (None, False, token, None, None, lease_ms, is_recent > 0, False, ticket, 0, False)
         )
 
     def batch(self, future: Future[Any], deadlines: Deadlines, release_lease: ReleaseLease) -> Batch:

@@ -25,12 +25,12 @@ class CollectionBackend(ValueBackend):
     """
 
     async def read(self, key: str) -> LeasedRead:
-        return (await self.read_many([key], in_loader=False))[key]
+        return (await self.read_many([key], None))[key]
 
-    async def read_many(self, keys: list[str], in_loader: bool) -> dict[str, LeasedRead]:
+    async def read_many(self, keys: list[str], exempt: frozenset[str] | None) -> dict[str, LeasedRead]:
         [key] = keys
         try:
-            return {key: _existence((await super().read_many(keys, in_loader))[key])}
+            return {key: _existence((await super().read_many(keys, exempt))[key])}
         except WrongKind:
             return {key: _EXISTING}
 

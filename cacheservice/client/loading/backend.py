@@ -21,7 +21,7 @@ from cacheservice.client.values.values import Values
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, Overloaded
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.v1.cluster_pb2 import Topology
+from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
 
 _log = logging.getLogger(__name__)
 
@@ -41,8 +41,13 @@ class LoadHost(Protocol):
     def read_leased(self, key: str) -> Awaitable[LeasedRead]:
         """Reads a key, and takes its lease if its value has to be loaded."""
 
-    def read_many_leased(self, keys: list[str], in_loader: bool) -> Awaitable[dict[str, LeasedRead]]:
-        """Like `read_leased`, for distinct keys."""
+    def read_many_leased(
+        self, keys: list[str], exempt: frozenset[str] | None
+    ) -> Awaitable[dict[str, LeasedRead]]:
+        """Like `read_leased`, for distinct keys.
+
+        `exempt` is None outside a loader. Inside one, it has the keys whose loads need no permit.
+        """
 
     def execute_many(self, operations: Sequence[Operation], extra_seconds: float = 0) -> Awaitable[list[Any]]:
         """Executes operations of one batch type on distinct keys. Returns a result or an error for each."""
@@ -92,22 +97,22 @@ class ValueBackend:
     def read(self, key: str) -> Awaitable[LeasedRead]:
         return self.host.read_leased(key)
 
-    def read_many(self, keys: list[str], in_loader: bool) -> Awaitable[dict[str, LeasedRead]]:
-        return self.host.read_many_leased(keys, in_loader)
+    def read_many(self, keys: list[str], exempt: frozenset[str] | None) -> Awaitable[dict[str, LeasedRead]]:
+        return self.host.read_many_leased(keys, exempt)
 
     async def poll(
         self,
         tickets: Mapping[str, int],
         seconds: float,
         *,
-        in_loader: bool,
+        exempt: frozenset[str] | None,
         unbraked: bool = False,
         joins_query: bool = False,
     ) -> list[LeasedRead | CacheServiceError]:
         """Reads keys again that the caller is waiting for, each with its ticket. Returns a result for each.
 
         `seconds` is how long the node may hold the response until the load ends; above 0, only for one key.
-        The other arguments are those of driver.proto.
+        `exempt` is as in LoadHost. The other arguments are those of driver.proto.
         """
         lease = driver_pb2.LeaseOptions(
             short_first=True,
@@ -116,9 +121,11 @@ class ValueBackend:
             joins_query=joins_query,
         )
         requests = [
-            driver_pb2.GetRequest(key=key, lease=lease, ticket=ticket, in_loader=in_loader)
+            driver_pb2.GetRequest(key=key, lease=lease, ticket=ticket, in_loader=exempt is not None)
             for key, ticket in tickets.items()
         ]
+        for request in requests:
+            request.lease.needs_permit = not (exempt is None or unbraked or request.key in exempt)
         if wait_ms := round(seconds * 1_000):
             [request] = requests
             request.lease.wait_ms = wait_ms
@@ -189,6 +196,14 @@ class ValueBackend:
             )
         except CacheServiceError as error:
             _log.debug("could not renew %d leases: %s", len(leases), error)
+
+    async def describe(self, key: str) -> Topology:
+        """Asks the key's primary, or any node, for the topology."""
+        response = await self.host.call_primary(
+            lambda node, timeout: node.cluster.Describe(DescribeRequest(), timeout=timeout), key, 0
+        )
+        topology: Topology = response.topology
+        return topology
 
     async def remove(
         self, key: str, cause: driver_pb2.DeleteCause.ValueType, if_version: int | None = None

@@ -11,6 +11,7 @@ from contextlib import suppress
 from copy import copy
 from typing import Any
 
+from cacheservice.client.loading.error_kinds import IsOutage
 from cacheservice.client.loading.executor_calls import track_executor_calls
 from cacheservice.client.loading.load import Completion, Load, consume_exception, is_cancelled
 from cacheservice.client.loading.read_through import Loader, ReadThrough
@@ -43,9 +44,10 @@ class AsyncReadThrough(ReadThrough):
         loads: SingleFlight,
         telemetry: ClientTelemetry,
         unsaved: UnsavedValues[WriteBehind],
+        is_outage: IsOutage | None,
         delete_ahead: Callable[[str], asyncio.Task[None]],
     ) -> None:
-        super().__init__(loads, telemetry, unsaved)
+        super().__init__(loads, telemetry, unsaved, is_outage)
         self._delete_ahead = delete_ahead
         self._refreshing: set[asyncio.Task[Any]] = set()
         self._loading: set[asyncio.Task[Any]] = set()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Collection, Iterable
+from functools import cache, partial
 
 from cacheservice.client.cluster.placement import is_in_ring
 from cacheservice.client.loading.load import Flight
@@ -38,6 +40,15 @@ class OutageOrigins:
 def origin_name(topology: Topology, namespace: str) -> str:
     """Without a topology, each namespace is taken for an origin."""
     return _settings_of(namespace, topology).name if topology.origins else namespace
+
+
+def exempt_keys(keys: Iterable[str], held: Collection[str], topology: Topology) -> frozenset[str]:
+    """Returns the keys whose origin is that of a namespace in `held`; all if the origins are unknown."""
+    if not topology.origins:
+        return frozenset(keys)
+    origin_of = cache(partial(origin_name, topology))
+    origins = set(map(origin_of, held))
+    return frozenset(key for key in keys if origin_of(namespace_of(key)) in origins)
 
 
 def _settings_of(namespace: str, topology: Topology) -> OriginSettings:

@@ -17,7 +17,7 @@ from cacheservice.client.loading.backend import LoadHost, ValueBackend
 from cacheservice.client.loading.load import FIRST_RENEWAL_SECONDS, Flight, consume_exception
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import Overloaded
-from cacheservice.limits import MAX_BATCH
+from cacheservice.limits import MAX_BATCH, PERMIT_MS
 from cacheservice.rpc.channel import real_time
 from cacheservice.telemetry.otel import untraced_context
 from cacheservice.util.futures import UPKEEP
@@ -48,7 +48,7 @@ class Upkeep:
 
     def _reset(self) -> None:
         self.leased: dict[Flight, None] = {}
-        """The loads whose leases are to be renewed."""
+        """The loads whose leases are to be renewed. One that has ended stays while it keeps its permit."""
         self.jobs: dict[object, tuple[float, Job]] = {}
         """Each job with the time at which it starts, under a name by which it can be withdrawn."""
         self.unwanted: deque[pb.ReleaseLeaseRequest] = deque(maxlen=MAX_UNWANTED)
@@ -129,11 +129,16 @@ class UpkeepRunner:
         if self._timer is not None:
             self._timer.cancel()
         self._start_releasing()
+        for flight in upkeep.leased.copy():
+            if flight.is_done and now >= flight.overdue_at:
+                upkeep.leased.pop(flight, None)
         if not upkeep.has_work and now >= upkeep.used_at + IDLE_SECONDS:
             return
         flights, next_time = upkeep.leased.copy(), now + FIRST_RENEWAL_SECONDS
         due = [
-            pb.HeldLease(key=each.key, lease_token=each.token) for each in flights if each.take_renewal(now)
+            pb.HeldLease(key=each.key, lease_token=each.token, permit_ms=PERMIT_MS)
+            for each in flights
+            if each.take_renewal(now)
         ]
         for start in range(0, len(due), MAX_BATCH):
             self._spawn(self._backend.renew(due[start : start + MAX_BATCH]), UPKEEP)

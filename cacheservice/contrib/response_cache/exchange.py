@@ -17,9 +17,11 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, Final, Literal
 
+from starlette.exceptions import HTTPException
 from starlette.responses import Response
 from starlette.types import Message, Scope, Send
 
+from cacheservice.client.loading.error_kinds import ANSWER, ErrorKind, error_kind
 from cacheservice.client.loading.load import CachingOptions, Load
 from cacheservice.contrib.response_cache.inputs import CLIENT, Inputs
 from cacheservice.contrib.response_cache.policy import (
@@ -88,6 +90,12 @@ class _Lookup:
     """Digests of the values in `request.state` that the endpoint has read, by name."""
     returned: tuple[Headers, bytes | None] | Literal["content"] | None = None
     """Headers and body if the endpoint returned a `Response`, "content" for other results, else None."""
+    error: Exception | None = None
+    """What the endpoint has raised, which a handler of the application may turn into a response."""
+
+    def kind_of(self, error: Exception, status: int = 0) -> ErrorKind:
+        wants_old_value = self.options.stale_if_error_ms > 0
+        return error_kind(error, self.policy.cache.is_outage, wants_old_value=wants_old_value, status=status)
 
     @property
     def takes_dependency_headers(self) -> bool:
@@ -176,6 +184,9 @@ class Exchange:
             result = await endpoint()
             if lookup.place is not None:
                 await policy.cache.fill(lookup.place, _PASS, CachingOptions(ttl_ms=1))
+        except Exception as error:
+            lookup.error = error
+            raise
         finally:
             if lookup.place is not None:
                 policy.cache.abandon(lookup.place)
@@ -301,9 +312,15 @@ class Exchange:
             await self._discard(lookup, "the application has replaced the response")
             return sent
         own = self._own_part(lookup, sent)
-        if sent.status >= 500:
-            failure = _RouteFailed(None if isinstance(own, str) else own)
-            return await self._stale(lookup, failure, f"fwd=stale; fwd-status={sent.status}") or sent
+        if sent.status >= 400 and lookup.load is not None:
+            kind = lookup.kind_of(lookup.error or HTTPException(sent.status, ""), sent.status)
+            current = lookup.load.current
+            # After an answer, `_discard` replaces the old response. One that is still fresh has to stay.
+            if kind != ANSWER or (current is not None and not current.is_stale):
+                failure = _RouteFailed(None if isinstance(own, str) else own)
+                return (
+                    await self._stale(lookup, failure, kind, f"fwd=stale; fwd-status={sent.status}") or sent
+                )
         if sent.status != 200 or isinstance(own, str):
             await self._discard(lookup, own if isinstance(own, str) else f"the status is {sent.status}")
             return sent
@@ -351,23 +368,27 @@ class Exchange:
         return "the route reads the request's body" if lookup.has_read_body else ""
 
     async def replace_error(self, error: Exception, send: Send) -> bool:
-        """Sends a stale response in place of the route's exception, if `stale_if_error` allows one."""
+        """Sends a stale response in place of the route's exception, if that is an outage."""
         lookup = self._lookup
         if lookup is None or lookup.response is not None:
             return False
         failure = _RouteFailed(None) if self._unkeyed_input(lookup, ()) or lookup.state_read else error
-        stale = await self._stale(lookup, failure, "fwd=stale")
+        stale = await self._stale(lookup, failure, lookup.kind_of(error), "fwd=stale")
         if stale is not None:
             _log.error("the route failed, and a stale response was sent", exc_info=error)
             await self._send_whole(stale, send)
         return stale is not None
 
-    async def _stale(self, lookup: _Lookup, error: Exception, status: str) -> StoredResponse | None:
+    async def _stale(
+        self, lookup: _Lookup, error: Exception, kind: ErrorKind, status: str
+    ) -> StoredResponse | None:
         """Reports the failure to the waiting requests. Returns a stale response if one may be used."""
         load, lookup.load = lookup.load, None
         if load is None:
             return None
-        stale = StoredResponse.from_bytes(await lookup.policy.cache.abort(load, error, lookup.options.tags))
+        stale = StoredResponse.from_bytes(
+            await lookup.policy.cache.abort(load, error, kind, lookup.options.tags)
+        )
         return _cached(lookup, stale) if stale is not None and self._use(lookup, stale, status) else None
 
     async def _discard(self, lookup: _Lookup, reason: str) -> None:

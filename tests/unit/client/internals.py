@@ -17,6 +17,7 @@ from cacheservice.client import Client, SyncClient
 from cacheservice.client.batching.router import Router
 from cacheservice.client.client import ClientHost
 from cacheservice.client.cluster.topology import TopologyWatch
+from cacheservice.client.loading.error_kinds import OUTAGE
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.write_behind import WriteBehind
 from cacheservice.client.locks import Lock
@@ -80,7 +81,7 @@ async def begin_load(cache: Client, key: str) -> Any:
 
 async def end_load(cache: Client, load: Any, *, fails: bool) -> None:
     if fails:
-        await cache._loading().fail([load], OSError(), cache._values, ())
+        await cache._loading().fail([load], OSError(), OUTAGE, cache._values, ())
     else:
         await cache._loading().complete(load, b"v", CachingOptions())
 
@@ -193,3 +194,7 @@ def attempt_lifetimes(multiplexer: Multiplexer) -> list[float]:
 def decode_with(django_cache: Any, data: bytes) -> object:
     """Decodes without a read, so that a signal can only arrive in the serializer."""
     return django_cache._read(data, None)
+
+
+def renewed_loads(cache: Client[Any]) -> dict[Any, None]:
+    return cache._loading().loads._upkeep.leased

@@ -44,6 +44,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     settings.write_text(
         "[namespaces.short]\nlease_seconds = 1\n[namespaces.slow]\nslow_failure_seconds = 0\n"
         "[namespaces.quick]\nslow_failure_seconds = 3600\n"
+        "[namespaces.kept]\nstale_if_error_seconds = 3600\nslow_failure_seconds = 3600\n"
         "[namespaces.passing]\nmax_concurrent_loads = 1\n"
         "[namespaces.single]\nmax_concurrent_loads = 1\nlease_seconds = 600\n"
     )

@@ -59,7 +59,7 @@ async def test_all_but_the_one_with_the_lease_read_what_is_there() -> None:
     [batch] = taken(waiting)
     batch.complete(answer(b"token", outcome=pb.GET_OUTCOME_STALE))
     assert [future.result() for future in futures] == [
-        LeasedRead(b"old", is_servable=True, token=token) for token in (b"token", b"", b"")
+        LeasedRead(b"old", is_servable=True, token=token, is_stale=True) for token in (b"token", b"", b"")
     ]
 
 

@@ -133,10 +133,10 @@ async def test_a_failed_load_returns_the_stale_value(cache: Client, caplog: pyte
     async with asyncio.timeout(10):
         while (await cache.lookup("a")).found:
             await asyncio.sleep(0)
-    origin.error = OSError("down")
+    origin.error = ConnectionError("down")
     with caplog.at_level(logging.WARNING):
         assert await cache.get_or_load("a", origin.load) == b"1"
-    assert "serving stale values, because loading 'a' failed: OSError('down')" in caplog.text
+    assert "serving stale values, because loading 'a' failed: ConnectionError('down')" in caplog.text
     assert await cache.get_or_load("a", origin.load) == b"1"
     assert len(origin.calls) == 2
 
@@ -167,7 +167,7 @@ async def test_a_refresh_that_fails_is_logged(cache: Client, caplog: pytest.LogC
     origin = Origin(a=b"old")
     await cache.get_or_load("a", origin.load, ttl=0.001, stale=60)
     await becomes_stale(cache, "a")
-    origin.error = OSError("down")
+    origin.error = ConnectionError("down")
     assert await cache.get_or_load("a", origin.load) == b"old"
     await origin.has_been_called(2)
     async with asyncio.timeout(10):
@@ -436,7 +436,7 @@ async def test_threads_share_loads_that_run_in_one_of_them(address: str, way: Wa
             assert (stored, cache.get("w")) == ({"w": b"1"}, b"1")
 
             def fails(_: str) -> bytes:
-                raise OSError("down")
+                raise ConnectionError("down")
 
             with pytest.raises(OSError, match="down"):
                 cache.get_or_load("z", fails)

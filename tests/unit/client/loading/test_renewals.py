@@ -10,7 +10,7 @@ from cacheservice.client.loading.load import Flight
 
 @pytest.mark.parametrize(
     ("lease_seconds", "expected"),
-    [(10, [0.25, 0.5, 1, 2, 4, 6.5]), (0.5, [step / 8 for step in range(1, 7)])],
+    [(10, [0.25, 0.5, 1, 1.625, 2.25, 2.875]), (0.5, [step / 8 for step in range(1, 7)])],
 )
 async def test_renewals_spare_fast_loads_and_come_twice_within_a_short_lease(
     monkeypatch: pytest.MonkeyPatch, lease_seconds: float, expected: list[float]

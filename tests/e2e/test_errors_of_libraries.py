@@ -1,0 +1,165 @@
+"""The kinds of the errors that real libraries raise. Only the group `dev` has all of them."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+import sqlite3
+import ssl
+import urllib.request
+from collections.abc import Callable
+from contextlib import closing
+
+import django.core.exceptions
+import django.db
+import django.http
+import grpc
+import httpx
+import psycopg2
+import psycopg2.errors
+import psycopg2.pool
+import pymysql
+import pytest
+import redis
+import requests
+import sqlalchemy
+from fastapi import HTTPException
+
+from cacheservice import errors
+from cacheservice.client.loading.error_kinds import ANSWER, OTHER, OUTAGE, error_kind
+from cacheservice.v1.cluster_pb2 import DescribeRequest
+from cacheservice.v1.cluster_pb2_grpc import ClusterServiceStub
+
+NOBODY = "127.0.0.1:1"
+
+
+def caused(error: Exception, cause: Exception) -> Exception:
+    error.__cause__ = cause
+    return error
+
+
+def during(error: Exception, context: Exception) -> Exception:
+    error.__context__ = context
+    return error
+
+
+def of_httpx(status: int) -> Exception:
+    request = httpx.Request("GET", "http://origin")
+    return httpx.HTTPStatusError("", request=request, response=httpx.Response(status))
+
+
+def of_requests(status: int) -> Exception:
+    response = requests.Response()
+    response.status_code = status
+    return requests.HTTPError(response=response)
+
+
+def wrapped_by_sqlalchemy(error: Exception) -> Exception:
+    return caused(sqlalchemy.exc.OperationalError("SELECT 1", None, error), error)
+
+
+def its_own_cause() -> Exception:
+    error = ValueError()
+    return caused(error, error)
+
+
+KINDS: dict[int, list[BaseException]] = {
+    OUTAGE: [
+        TimeoutError(),
+        ConnectionResetError(),
+        OSError(errno.EHOSTUNREACH, "no route"),
+        socket.gaierror(),
+        ssl.SSLEOFError(),
+        asyncio.IncompleteReadError(b"", 1),
+        errors.OriginBusy(""),
+        errors.NotReady(""),
+        errors.DeadlineExceeded(""),
+        errors.Overloaded(""),
+        psycopg2.errors.QueryCanceled(),
+        psycopg2.errors.TooManyConnections(),
+        psycopg2.pool.PoolError(),
+        sqlite3.OperationalError("database is locked"),
+        django.db.OperationalError(),
+        caused(django.db.InterfaceError(), psycopg2.InterfaceError("connection already closed")),
+        sqlalchemy.exc.TimeoutError(),
+        redis.BusyLoadingError(),
+        *map(of_httpx, (408, 429, 500)),
+        of_requests(503),
+        HTTPException(502),
+        caused(RuntimeError(), TimeoutError()),
+        ExceptionGroup("", [TimeoutError(), ExceptionGroup("", [of_httpx(503)])]),
+    ],
+    ANSWER: [
+        django.http.Http404(),
+        django.core.exceptions.PermissionDenied(),
+        django.core.exceptions.ObjectDoesNotExist(),
+        sqlalchemy.exc.NoResultFound(),
+        of_httpx(401),
+        of_requests(404),
+        HTTPException(403),
+        caused(django.http.Http404(), TimeoutError()),
+        ExceptionGroup("", [TimeoutError(), ValueError(), HTTPException(403)]),
+    ],
+    OTHER: [
+        KeyError(),
+        OSError(),
+        FileNotFoundError(),
+        caused(PermissionError(), TimeoutError()),
+        ssl.SSLCertVerificationError(),
+        errors.RecursiveLoad(""),
+        psycopg2.errors.InsufficientPrivilege(),
+        psycopg2.InterfaceError("cursor already closed"),
+        pymysql.OperationalError(1142, "SELECT command denied"),
+        wrapped_by_sqlalchemy(pymysql.OperationalError(1142, "SELECT command denied")),
+        django.db.IntegrityError(),
+        redis.AuthenticationError(),
+        requests.exceptions.MissingSchema(),
+        of_httpx(302),
+        grpc.RpcError(),
+        during(ValueError(), TimeoutError()),
+        its_own_cause(),
+        ExceptionGroup("", [TimeoutError(), ValueError()]),
+    ],
+}
+
+
+@pytest.mark.parametrize("kind", KINDS, ids=["outage", "answer", "other"])
+def test_the_errors_of_libraries_are_recognized(kind: int) -> None:
+    assert [error for error in KINDS[kind] if error_kind(error, None) != kind] == []
+
+
+def call_grpc() -> None:
+    with grpc.insecure_channel(NOBODY, [("grpc.enable_http_proxy", 0)]) as channel:
+        ClusterServiceStub(channel).Describe(DescribeRequest())
+
+
+def call_requests() -> None:
+    with closing(requests.Session()) as session:
+        session.trust_env = False
+        session.get(f"http://{NOBODY}")
+
+
+@pytest.mark.parametrize(
+    "connect",
+    [
+        call_grpc,
+        call_requests,
+        lambda: asyncio.run(asyncio.open_connection(None, 1)),
+        lambda: httpx.HTTPTransport().handle_request(httpx.Request("GET", f"http://{NOBODY}")),
+        lambda: urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{NOBODY}"),
+        lambda: pymysql.connect(host="127.0.0.1", port=1),
+        lambda: sqlalchemy.create_engine(f"postgresql+psycopg2://{NOBODY}").connect(),
+    ],
+)
+def test_a_refused_connection_is_an_outage(connect: Callable[[], object]) -> None:
+    with pytest.raises(Exception) as refused:  # noqa: PT011
+        connect()
+    assert error_kind(refused.value, None) == OUTAGE
+
+
+def test_the_predicate_sees_causes_and_members() -> None:
+    def is_outage(error: BaseException) -> bool | None:
+        return False if isinstance(error, KeyError) else None
+
+    assert error_kind(ExceptionGroup("", [caused(ValueError(), KeyError())]), is_outage) == ANSWER
