@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cacheservice.client.loading.single_flight import RETRY_AFTER_OF_COPY
 from cacheservice.errors import LoadFailed
 
 
@@ -10,4 +11,4 @@ def retry_after(error: BaseException | None) -> int:
     if isinstance(error, BaseExceptionGroup):
         seconds = [retry_after(member) for member in error.exceptions]
         return max(seconds) if all(seconds) else 0
-    return error.retry_after if isinstance(error, LoadFailed) else 0
+    return error.retry_after if isinstance(error, LoadFailed) else getattr(error, RETRY_AFTER_OF_COPY, 0)

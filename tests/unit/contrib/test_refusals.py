@@ -22,7 +22,9 @@ from django.urls import path
 from django.utils.decorators import sync_and_async_middleware
 from fastapi import BackgroundTasks, Depends, FastAPI, Request, Response
 
+from cacheservice.client.loading.single_flight import LastErrors
 from cacheservice.contrib.fastapi import ResponseCache, origin_busy_handler
+from cacheservice.driver.v1.driver_pb2 import LoadFailure
 from cacheservice.errors import LoadFailed, OriginBusy
 
 
@@ -32,6 +34,15 @@ def busy() -> Exception:
 
 def paused() -> Exception:
     return LoadFailed("paused", retry_after_ms="2500")
+
+
+def paused_here() -> Exception:
+    """Returns what a cached function raises for a paused key in the process whose loader has failed."""
+    errors = LastErrors()
+    errors.remember("key", ConnectionError("slow"))
+    copy = errors.failed("key", LoadFailure(error="ConnectionError: slow", retry_after_ms=2_500)).__cause__
+    assert isinstance(copy, ConnectionError)
+    return copy
 
 
 def refusals() -> Exception:
@@ -50,6 +61,7 @@ each_error = pytest.mark.parametrize(
     [
         (busy, (503, "1")),
         (paused, (503, "3")),
+        (paused_here, (503, "3")),
         (refusals, (503, "3")),
         (mixed, (500, None)),
         (KeyError, (500, None)),
@@ -235,7 +247,7 @@ async def test_a_handler_of_the_application_comes_first() -> None:
 @each_error
 async def test_the_handler_alone_covers_routes(error: Any, expected: tuple[int, str]) -> None:
     app = application({"route": error})
-    for kind in LoadFailed, ExceptionGroup:
+    for kind in LoadFailed, ExceptionGroup, ConnectionError:
         app.add_exception_handler(kind, origin_busy_handler)
     response = await get(app)
     assert (response.status_code, response.headers.get("retry-after")) == expected
