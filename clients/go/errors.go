@@ -45,7 +45,7 @@ var (
 	ErrOutcomeUnknown = kind(codes.Unavailable, "OUTCOME_UNKNOWN", "the write may have been executed")
 	// ErrLoadFailed means that other callers' loads of the value have failed slowly, twice in a row.
 	ErrLoadFailed = kind(codes.Aborted, "LOAD_FAILED", "load failed")
-	// ErrOriginBusy means that max_concurrent_loads, max_loads_per_second or the brake has kept the loader from running.
+	// ErrOriginBusy means that max_concurrent_loads or max_loads_per_second has kept the loader from running.
 	// Do not query the database instead. It also matches ErrLoadFailed.
 	//
 	// If it occurs while the database is idle, look for a [Loader] that calls GetOrLoad with the request's context

@@ -68,7 +68,7 @@ type recentlyChanged struct{}
 // If the cluster fails, or does not respond within half of the caller's time, each process loads for itself, and stores
 // nothing. An overloaded node is first asked again for all of Config.Timeout.
 //
-// The nodes' max_concurrent_loads and load_brake limit how many loads run at a time, also without the cluster. A caller
+// The nodes' max_concurrent_loads limits how many loads run at a time, also without the cluster. A caller
 // that is held back gets an old value within [StaleIfError], or waits for its turn. It gets [ErrOriginBusy] after 10
 // seconds, or after Config.LoadTimeout if that is set. If its context ends first, the error matches that one's too.
 //
@@ -172,7 +172,7 @@ type load struct {
 	waitEnds  time.Time
 	waited    *waitTime
 	heldBack  *driver.LoadFailure // Why nobody may load the key yet, if that is so.
-	freePlace freePlace           // Set if its load has one of the client's places in an outage.
+	freePlace func()              // Set if its load has one of the client's places in an outage.
 
 	verification *driver.Verification // Under a lease for that, the loader fills it in.
 }
@@ -517,7 +517,7 @@ func (l load) runLoader(caller context.Context, lease *driver.LeaseAt, f *flight
 	}
 	result.data, result.err = l.callLoader(watched)
 	if markReturned(); l.freePlace != nil {
-		l.freePlace(time.Duration(l.waited.total.Load()), result.hasReturned() && !hasEnded(ctx))
+		l.freePlace()
 	}
 	if hasEnded(ctx) || !send(wanted, loaded, result) {
 		if err := l.interrupted(caller); err != nil {

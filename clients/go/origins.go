@@ -11,10 +11,7 @@ import (
 	pb "cacheservice/v1"
 )
 
-const (
-	atLimit = "the cache does not respond, and too many other values are being loaded from its origin (max_concurrent_loads)"
-	braking = "the cache does not respond, and loads from its origin keep failing slowly, so the brake lets fewer run at a time"
-)
+const atLimit = "the cache does not respond, and too many other values are being loaded from its origin (max_concurrent_loads)"
 
 // outageOrigins has a client's places for its loads while no node responds.
 type outageOrigins struct {
@@ -23,14 +20,12 @@ type outageOrigins struct {
 	byName  map[string]*origin.Origin
 }
 
-// freePlace tells an origin that a loader has ended.
-type freePlace func(waited time.Duration, hasSucceeded bool)
-
-// admit gives the key's load a place, or returns why it is held back. Both are nil if it needs no place.
-func (o *outageOrigins) admit(key string) (freePlace, *driver.LoadFailure) {
-	v, namespace := o.cluster.view.Load(), namespaceOf(key)
-	settings := v.originOf(namespace)
-	if settings.GetMaxConcurrentLoads() == 0 && !settings.GetLoadBrake() {
+// admit gives the key's load a permit and returns the function that frees it, or returns why the load is held back.
+// Both are nil if it needs no permit.
+func (o *outageOrigins) admit(key string) (free func(), heldBack *driver.LoadFailure) {
+	v := o.cluster.view.Load()
+	settings := v.originOf(namespaceOf(key))
+	if settings.GetMaxConcurrentLoads() == 0 {
 		return nil, nil
 	}
 	o.mutex.Lock()
@@ -38,24 +33,16 @@ func (o *outageOrigins) admit(key string) (freePlace, *driver.LoadFailure) {
 	if o.byName[settings.Name] == nil {
 		o.byName[settings.Name] = new(origin.Origin)
 	}
-	places, now := o.byName[settings.Name], time.Now()
-	places.Configure(settings.MaxConcurrentLoads, v.loadingClients, settings.LoadBrake, now)
-	place := places.Begin(now)
-	if place == nil && places.IsBraking(now) {
-		return nil, &driver.LoadFailure{Error: braking}
-	} else if place == nil {
+	places := o.byName[settings.Name]
+	places.Configure(settings.MaxConcurrentLoads, v.loadingClients)
+	place := places.Begin(time.Now())
+	if place == nil {
 		return nil, &driver.LoadFailure{Error: atLimit}
 	}
-	return func(waited time.Duration, hasSucceeded bool) {
+	return func() {
 		o.mutex.Lock()
-		now := time.Now()
-		wasBraking := places.IsBraking(now)
-		places.End(place, now, waited, hasSucceeded)
-		hasEngaged := !wasBraking && places.IsBraking(now)
-		o.mutex.Unlock()
-		if hasEngaged {
-			o.cluster.log.Warn("cacheservice: braking an origin: the cache does not respond, and loads keep failing slowly", "namespace", namespace)
-		}
+		defer o.mutex.Unlock()
+		places.Free(place, time.Now())
 	}, nil
 }
 

@@ -85,11 +85,10 @@ func TestValueVectors(t *testing.T) {
 func TestOriginVectors(t *testing.T) {
 	var vectors struct {
 		Stories []struct {
-			Name     string
-			Limit    uint32 `json:"max_concurrent_loads"`
-			Clients  uint32 `json:"loading_clients"`
-			HasBrake bool   `json:"load_brake"`
-			Steps    []struct {
+			Name    string
+			Limit   uint32 `json:"max_concurrent_loads"`
+			Clients uint32 `json:"loading_clients"`
+			Steps   []struct {
 				Do                    string
 				At, Limit             float64
 				First, Last, Admitted int
@@ -101,7 +100,7 @@ func TestOriginVectors(t *testing.T) {
 	f.equal(len(vectors.Stories) > 0, true)
 	for _, story := range vectors.Stories {
 		o, places := new(origin.Origin), map[int]*origin.Place{}
-		o.Configure(story.Limit, story.Clients, story.HasBrake, time.UnixMilli(0))
+		o.Configure(story.Limit, story.Clients)
 		for _, step := range story.Steps {
 			now, admitted := time.UnixMilli(int64(step.At*1_000)), 0
 			for load := step.First; load <= step.Last; load++ {
@@ -110,10 +109,10 @@ func TestOriginVectors(t *testing.T) {
 						admitted++
 					}
 				} else if places[load] != nil {
-					o.End(places[load], now, 0, step.Do == "return")
+					o.Free(places[load], now)
 				}
 			}
-			got, want := o.Limit(now), cmp.Or(step.Limit, origin.Unlimited)
+			got, want := o.Limit(), cmp.Or(step.Limit, origin.Unlimited)
 			if admitted != step.Admitted || !(got == want || math.Abs(got-want) < 1e-6) {
 				t.Errorf("%s: admitted %d with the limit %v, want %+v", story.Name, admitted, got, step)
 			}

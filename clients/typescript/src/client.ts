@@ -115,7 +115,7 @@ export class Cache<T = unknown> {
    * processes, one runs its loader and the others wait; if its signal aborts, one of them loads instead. One caller
    * refreshes a stale value, and the others get it meanwhile. While no node responds, each process loads for itself.
    * In a namespace with the setting `verify`, the loader also runs for a share of the hits, to find stale values.
-   * The nodes' max_concurrent_loads and load_brake limit how many loads run at a time, and the other callers wait.
+   * The nodes' max_concurrent_loads limits how many loads run at a time, and the other callers wait.
    *
    * A {@link Loader} that is cut short must throw, because a fallback may be cached.
    *

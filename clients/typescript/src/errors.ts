@@ -66,7 +66,7 @@ export class LoadFailedError extends CacheError {
 }
 
 /**
- * The loader was not called, because of max_concurrent_loads, max_loads_per_second or the brake.
+ * The loader was not called, because of max_concurrent_loads or max_loads_per_second.
  * Do not query the database instead. A web server answers with status 503.
  */
 export class OriginBusyError extends LoadFailedError {

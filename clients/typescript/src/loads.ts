@@ -17,7 +17,7 @@ import {
 } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
-import { OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS, type FreePlace } from "./origin.js";
+import { OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS } from "./origin.js";
 import type { Router } from "./router.js";
 import { isOutage, isTooLarge } from "./status.js";
 import type { Values } from "./values.js";
@@ -83,7 +83,7 @@ export interface Job<T> {
   /** Why nobody may load the key yet, if that is so. */
   heldBack?: driver.LoadFailure;
   /** Set if its load has one of the client's places in an outage. */
-  freePlace?: FreePlace;
+  freePlace?: () => void;
   /** Aborts when nobody wants its load any more. */
   unwanted?: AbortSignal;
   /** Notes that its loader heeds a signal. Only then may the caller's abort have cut its result short. */
@@ -162,10 +162,7 @@ export class Loads {
   readonly #latest = new Map<string, Flight>();
   readonly #running = new Set<Promise<Loaded>>();
   readonly #polls = new Map<string, Promise<{ sentAt: number; read?: LeasedRead }>>();
-  readonly #origins = new OutageOrigins((namespace) => {
-    const why = "the cache does not respond, and loads keep failing slowly";
-    this.onError(new LoadFailedError(`braking the origin of the namespace ${inspect(namespace)}: ${why}`));
-  });
+  readonly #origins = new OutageOrigins();
 
   constructor(
     private readonly router: Router,
@@ -504,12 +501,11 @@ export class Loads {
     const end = async (hasReturned: boolean) => {
       calling.delete(job);
       if (!--runningLoaders) enclosing.disable(); // Before Node.js 24, it slows down all promises.
-      const hasSucceeded = hasReturned && !signal.aborted;
       // An aborted nested call rejects at once, while its query may go on.
-      if (!hasSucceeded) for (const each of job.nested ?? []) await each.loading;
+      if (!hasReturned || signal.aborted) for (const each of job.nested ?? []) await each.loading;
       for (const each of outer) each.nested!.delete(job);
       job.loading = undefined;
-      job.freePlace?.(job.waited?.ms ?? 0, hasSucceeded);
+      job.freePlace?.();
     };
     let result;
     try {

@@ -62,15 +62,15 @@ test.each(values.json)("JSON: $stored", ({ value, stored }) => {
 
 test.each(read("origin").stories)("origin: $name", ({ steps, ...story }) => {
   const [origin, places] = [new Origin(), new Map<number, Place>()];
-  origin.configure(story.max_concurrent_loads, story.loading_clients, story.load_brake, 0);
+  origin.configure(story.max_concurrent_loads, story.loading_clients);
   for (const step of steps) {
     const [now, before] = [step.at * 1000, places.size];
     for (let load = step.first; load <= step.last; load++) {
       const place = step.do === "begin" && origin.begin(now);
       if (place) places.set(load, place);
-      else if (places.has(load)) origin.end(places.get(load)!, now, 0, step.do === "return");
+      else if (places.has(load)) origin.free(places.get(load)!, now);
     }
     expect(places.size - before).toBe(step.admitted);
-    expect(origin.limit(now)).toBeCloseTo(step.limit ?? Infinity, 6);
+    expect(origin.share).toBeCloseTo(step.limit ?? Infinity, 6);
   }
 });
