@@ -50,18 +50,18 @@ func (k batchKind) unknown() error {
 
 // batch is one ExchangeRequest. Callers add rows under the queue's mutex, and read the results once done is closed.
 type batch struct {
-	node         *node
-	kind         batchKind
-	inLoader     bool
-	requestID    uint64 // Of row 0. The other rows count up from it.
-	keys         []string
-	operations   []*driver.KeyOperation
-	retries      []retry
-	traceparents []string
-	bytes        int
-	timeout      time.Duration // The longest attempt timeout of its calls.
-	deadline     time.Time     // The latest deadline of its calls.
-	sealed       bool          // Rows can no longer be withdrawn.
+	node       *node
+	kind       batchKind
+	inLoader   bool
+	requestID  uint64 // Of row 0. The other rows count up from it.
+	keys       []string
+	operations []*driver.KeyOperation
+	retries    []retry
+	traces     []traceContext
+	bytes      int
+	timeout    time.Duration // The longest attempt timeout of its calls.
+	deadline   time.Time     // The latest deadline of its calls.
+	sealed     bool          // Rows can no longer be withdrawn.
 
 	done      chan struct{}
 	sentKeys  []string  // The keys in the request, where equal reads are one.
@@ -89,7 +89,7 @@ type queue struct {
 }
 
 // enqueue adds an attempt of the call to a batch, and sets call.batch and call.row.
-func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, traceparent string) error {
+func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, traced traceContext) error {
 	q, size := &n.queues[call.kind], rowOverhead+len(call.key)+len(call.operation.GetSet().GetValue())
 	for _, tag := range call.operation.GetSet().GetTags() {
 		size += len(tag)
@@ -125,8 +125,8 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 	if call.retry != nil {
 		b.retries = append(b.retries, *call.retry)
 	}
-	if traceparent != "" && len(b.traceparents) < maxTraceparents && !slices.Contains(b.traceparents, traceparent) {
-		b.traceparents = append(b.traceparents, traceparent)
+	if traced.parent != "" && len(b.traces) < maxTraceparents && !slices.Contains(b.traces, traced) {
+		b.traces = append(b.traces, traced)
 	}
 	b.timeout, b.deadline = max(b.timeout, timeout), later(b.deadline, deadline)
 	b.bytes += size
@@ -341,7 +341,8 @@ func (b *batch) request(expires time.Time, clock clock) *driver.ExchangeRequest 
 	if flat := b.flatten(timeout, clock.at(expires)); flat != nil {
 		return &driver.ExchangeRequest{Batch: &driver.ExchangeRequest_Flat{Flat: flat}}
 	}
-	request := &driver.ExchangeRequest{TimeoutMs: timeout, Traceparents: b.traceparents}
+	request := &driver.ExchangeRequest{TimeoutMs: timeout}
+	request.Traceparents, request.Tracestates = traceColumns(b.traces)
 	switch b.kind {
 	case getColumns, leasedGetColumns:
 		columns := &driver.GetColumns{Keys: b.sentKeys, ValuesOnly: true, InLoader: b.inLoader}

@@ -11,7 +11,6 @@ import (
 	"unicode/utf8"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	driver "cacheservice/driver/v1"
@@ -87,12 +86,12 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		}
 		call.finished = call.err != nil
 	}
-	parent := traceparent(ctx)
+	traced := traceContextOf(ctx)
 	for round, now := 0, time.Now(); c.interrupted(ctx) == nil; round, now = round+1, time.Now() {
 		timeout := c.attemptTimeout(now.Sub(began), deadline.Sub(now))
 		for _, call := range calls {
 			if !call.finished && !call.isPaused(now, deadline) {
-				if err := c.pick(call.key, call.tried).enqueue(call, timeout, deadline, parent); err != nil {
+				if err := c.pick(call.key, call.tried).enqueue(call, timeout, deadline, traced); err != nil {
 					call.err = err
 				}
 			}
@@ -209,9 +208,7 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 	ctx, cancel := context.WithTimeout(ctx, c.timeout+wait)
 	defer cancel()
 	deadline, _ := ctx.Deadline()
-	if parent := traceparent(ctx); parent != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", parent)
-	}
+	ctx = traceContextOf(ctx).outgoing(ctx)
 	if err := c.outageError(); err != nil {
 		return err
 	}

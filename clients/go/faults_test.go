@@ -15,6 +15,7 @@ import (
 	"go.opentelemetry.io/otel/trace/noop"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -32,6 +33,7 @@ type network struct {
 	frozen                      atomic.Pointer[chan struct{}] // Holds all calls until it is closed.
 	topology                    atomic.Pointer[pb.Topology]   // The fake has none.
 	last                        atomic.Pointer[driver.ExchangeRequest]
+	headers                     atomic.Pointer[metadata.MD] // Of the last unary call that was traced.
 }
 
 type faultyStream struct {
@@ -93,6 +95,9 @@ func simulate(t *testing.T, test func(fixture, *network)) {
 			if method == pb.CacheService_InvalidatePrefix_FullMethodName && n.slowRequests.Add(-1) >= 0 {
 				time.Sleep(500 * time.Millisecond)
 				ctx = context.WithoutCancel(ctx) // It is on its way already.
+			}
+			if headers, _ := metadata.FromOutgoingContext(ctx); headers["traceparent"] != nil {
+				n.headers.Store(&headers)
 			}
 			err := call(ctx, method, request, response, conn, options...)
 			if described, ok := response.(*pb.DescribeResponse); ok {
@@ -392,6 +397,7 @@ func TestCloseReleasesLeases(t *testing.T) {
 type recordedSpan struct {
 	noop.Span
 	path  string
+	state trace.TraceState
 	ended chan string
 }
 
@@ -400,8 +406,10 @@ type tracer struct{ noop.Tracer }
 
 func (s recordedSpan) End(...trace.SpanEndOption)         { s.ended <- s.path }
 func (recordedSpan) TracerProvider() trace.TracerProvider { return provider{} }
-func (recordedSpan) SpanContext() trace.SpanContext {
-	return trace.NewSpanContext(trace.SpanContextConfig{TraceID: trace.TraceID{1}, SpanID: trace.SpanID{2}, TraceFlags: trace.FlagsSampled})
+func (s recordedSpan) SpanContext() trace.SpanContext {
+	return trace.NewSpanContext(trace.SpanContextConfig{
+		TraceID: trace.TraceID{1}, SpanID: trace.SpanID{2}, TraceFlags: trace.FlagsSampled, TraceState: s.state,
+	})
 }
 func (provider) Tracer(string, ...trace.TracerOption) trace.Tracer { return tracer{} }
 func (tracer) Start(ctx context.Context, name string, _ ...trace.SpanStartOption) (context.Context, trace.Span) {
@@ -416,5 +424,19 @@ func TestSpans(t *testing.T) {
 		must(f.cache.GetOrLoad(trace.ContextWithSpan(f.ctx, recordedSpan{ended: ended}), f.key, returning("a", nil)))
 		f.equal([]string{<-ended, <-ended}, []string{"/get_or_load/load", "/get_or_load"})
 		f.equal(n.last.Load().Traceparents, []string{"00-01000000000000000000000000000000-0200000000000000-01"})
+		f.equal(len(n.last.Load().Tracestates), 0)
+	})
+}
+
+func TestSampledCallsCarryTheWholeMembersOfTheirTracestateThatFit(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		fits := "a=" + strings.Repeat("x", 254) + ",b=" + strings.Repeat("y", 253)
+		for state, want := range map[string]string{"a=1,b=2": "a=1,b=2", fits + ",c=3": fits, fits + "y": fits[:256]} {
+			ctx := trace.ContextWithSpan(f.ctx, recordedSpan{state: must(trace.ParseTraceState(state)), ended: make(chan string, 2)})
+			must(f.cache.Set(ctx, f.key, "a"))
+			f.equal(n.last.Load().Tracestates, []string{want})
+			must(f.client.InvalidateTag(ctx, f.key))
+			f.equal(n.headers.Load().Get("tracestate"), []string{want})
+		}
 	})
 }

@@ -25,7 +25,7 @@ type flatRequest struct {
 
 // flatten returns the flat form of a batch, or nil if it has none.
 func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *driver.FlatRequest {
-	if len(b.keys) > 1 || b.inLoader || len(b.retries) > 0 || len(b.traceparents) > 0 || b.bytes >= maxFlatBytes {
+	if len(b.keys) > 1 || b.inLoader || len(b.retries) > 0 || len(b.traces) > 0 || b.bytes >= maxFlatBytes {
 		return nil
 	}
 	f := &flatRequest{timeoutMs: timeoutMs, key: b.keys[0]}

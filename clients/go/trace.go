@@ -4,11 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/codes"
 	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/grpc/metadata"
 )
+
+const maxTracestateBytes = 512
 
 // span records one call. Its zero value records nothing. It never contains keys, so it has no error messages either.
 type span struct{ trace.Span }
@@ -42,10 +47,39 @@ func (s span) end(err *error) {
 	s.End()
 }
 
-// traceparent returns the W3C trace context of a sampled span, or "".
-func traceparent(ctx context.Context) string {
-	if s := trace.SpanContextFromContext(ctx); s.IsSampled() {
-		return fmt.Sprintf("00-%s-%s-01", s.TraceID(), s.SpanID())
+// traceContext has the W3C headers of a sampled span, and is otherwise empty.
+type traceContext struct{ parent, state string }
+
+func traceContextOf(ctx context.Context) traceContext {
+	s := trace.SpanContextFromContext(ctx)
+	if !s.IsSampled() {
+		return traceContext{}
 	}
-	return ""
+	state := s.TraceState().String()
+	if len(state) > maxTracestateBytes { // Only whole members may be dropped.
+		state = state[:max(0, strings.LastIndexByte(state[:maxTracestateBytes+1], ','))]
+	}
+	return traceContext{fmt.Sprintf("00-%s-%s-01", s.TraceID(), s.SpanID()), state}
+}
+
+// outgoing adds the headers to those of a unary call.
+func (t traceContext) outgoing(ctx context.Context) context.Context {
+	if t.parent != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", t.parent)
+	}
+	if t.state != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "tracestate", t.state)
+	}
+	return ctx
+}
+
+// traceColumns returns the fields of an ExchangeRequest. There are no states unless a span has one.
+func traceColumns(traces []traceContext) (parents, states []string) {
+	hasState := slices.ContainsFunc(traces, func(t traceContext) bool { return t.state != "" })
+	for _, t := range traces {
+		if parents = append(parents, t.parent); hasState {
+			states = append(states, t.state)
+		}
+	}
+	return parents, states
 }

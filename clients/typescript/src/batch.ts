@@ -61,7 +61,7 @@ export class Batch {
   /** Like `request`, but flat. Returns undefined unless the batch is one first attempt that has a flat form. */
   flatRequest(batchId: bigint, deadlineMs: number): driver.FlatRequest | undefined {
     const [call] = this.calls;
-    if (this.calls.length > 1 || call.error || call.firstBatch || call.traceparent || call.inLoader) return undefined;
+    if (this.calls.length > 1 || call.error || call.firstBatch || call.trace || call.inLoader) return undefined;
     const flat = flatten(call);
     if (!flat) return undefined;
     this.#flatKind = flat.kind;
@@ -79,9 +79,10 @@ export class Batch {
     const { kind } = calls[0].request;
     let keys = calls.map((call) => call.key);
     const timeoutMs = this.#timeoutMs;
-    const traces = new Set<string>();
-    for (const { traceparent } of calls) if (traceparent && traces.size < MAX_TRACES) traces.add(traceparent);
-    const request = driver.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces] });
+    const traces = new Map<string, string>();
+    for (const { trace } of calls) if (trace && traces.size < MAX_TRACES) traces.set(trace.parent, trace.state);
+    const request = driver.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces.keys()] });
+    if ([...traces.values()].some(Boolean)) request.tracestates = [...traces.values()];
     if (kind === "get" || kind === "lease") {
       const lease = kind === "lease" ? driver.LeaseOptions.create({ shortFirst: true, verifies: true }) : undefined;
       const { inLoader } = calls[0];

@@ -6,10 +6,16 @@ import * as pb from "./generated/cacheservice/v1/cache.js";
 /** An estimate of the memory that a call takes beside its key and value. */
 const OVERHEAD_BYTES = 400;
 
+/** The W3C headers `traceparent` and `tracestate` of a span. The second may be empty. */
+export interface TraceContext {
+  parent: string;
+  state: string;
+}
+
 /** The cancellation and the trace context of a caller. */
 export interface Scope {
   signal?: AbortSignal;
-  traceparent?: string;
+  trace?: TraceContext;
   /** The renewal of a lock continues an earlier call, so it waits for no abandoned write. */
   isRenewal?: boolean;
   /** Time that the call gets beyond the client's timeout. Only for reads. */
@@ -96,7 +102,7 @@ export class Call {
     readonly request: Request,
     readonly effect: Effect,
     readonly deadline: number,
-    readonly traceparent: string | undefined,
+    readonly trace: TraceContext | undefined,
     readonly resolve: (result: unknown) => void,
     readonly reject: (error: unknown) => void,
     readonly isRenewal = false,

@@ -253,7 +253,8 @@ export class Connection {
     const now = performance.now();
     const expiresAt = (call.inFlightUntil = call.attemptExpiry(now));
     const metadata = new Metadata();
-    if (call.traceparent) metadata.set("traceparent", call.traceparent);
+    if (call.trace) metadata.set("traceparent", call.trace.parent);
+    if (call.trace?.state) metadata.set("tracestate", call.trace.state);
     const clocks = call.isDryRun ? [] : [...this.#unaryClocks];
     if (call.effect !== Effect.None) {
       const deadlines = clocks.map(([id, clock]) => `${id}=${clock.deadline(expiresAt)}`);

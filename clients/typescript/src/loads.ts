@@ -283,7 +283,7 @@ export class Loads {
 
   /** Continues a wait. A long poll is a unary call, because a batch would wait for all its keys. */
   async #ask(job: Job<unknown>, ticket: bigint | undefined, isLong: boolean): Promise<LeasedRead | undefined> {
-    const [{ key, inLoader }, scope] = [job, { traceparent: job.scope.traceparent }];
+    const [{ key, inLoader }, scope] = [job, { trace: job.scope.trace }];
     const get = driver.GetRequest.create({ key, ticket, inLoader, lease: { shortFirst: true } });
     const inBatch = () => this.router.operation(key, { get }, Effect.None, scope).then((result) => result.get);
     // An attempt gets half of the call's time, and a node may hold it for half of that.
@@ -534,9 +534,7 @@ export class Loads {
     const set = driver.SetRequest.create({ key, leaseToken: lease.token, ...fields });
     try {
       if (value) job.values.bounded(value);
-      const result = await this.router.operation(key, { set }, Effect.Idempotent, {
-        traceparent: job.scope.traceparent,
-      });
+      const result = await this.router.operation(key, { set }, Effect.Idempotent, { trace: job.scope.trace });
       const { outcome, reason } = result.set!;
       if (outcome === pb.SetOutcome.STORED || reason === driver.NotStoredReason.NO_TTL) return now;
     } catch (cause) {

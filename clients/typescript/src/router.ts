@@ -49,7 +49,7 @@ export class Router implements Listener {
 
   /** Executes a request. `T` is the type that `Batch.results` has for its kind. */
   submit<T>(key: string, request: Request, effect: Effect, scope: Scope): Promise<T> {
-    const { signal, traceparent, isRenewal, extraMs = 0 } = scope;
+    const { signal, trace, isRenewal, extraMs = 0 } = scope;
     return new Promise<unknown>((resolve, reject) => {
       const operation = request.kind === "operation" ? request.operation : undefined;
       if (effect !== Effect.None && !operation?.set?.leaseToken.length) this.onWrite?.(key, effect);
@@ -61,7 +61,7 @@ export class Router implements Listener {
       }
       const { timeoutMs, maxPendingBytes } = this.settings;
       const now = performance.now();
-      const call = new Call(key, request, effect, now + timeoutMs + extraMs, traceparent, resolve, reject, isRenewal);
+      const call = new Call(key, request, effect, now + timeoutMs + extraMs, trace, resolve, reject, isRenewal);
       if (this.#pendingBytes + call.bytes > maxPendingBytes) {
         const message = `the calls in progress exceed maxPendingBytes, ${maxPendingBytes}`;
         throw new errors.ResourceExhaustedError(message, { reason: "OVERLOADED" });

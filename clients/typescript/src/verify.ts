@@ -14,7 +14,7 @@ import type { Values } from "./values.js";
  */
 export async function verify(
   router: Router,
-  { key, values, scope: { traceparent } }: { key: string; values: Values<unknown>; scope: Scope },
+  { key, values, scope: { trace } }: { key: string; values: Values<unknown>; scope: Scope },
   lease: Lease,
   cached: Buffer | undefined,
   loaded: Buffer | undefined,
@@ -22,7 +22,7 @@ export async function verify(
 ): Promise<Buffer | undefined> {
   const verification = await compare(values, cached, loaded);
   const release = driver.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, verification });
-  const { release: response } = await router.operation(key, { release }, Effect.None, { traceparent });
+  const { release: response } = await router.operation(key, { release }, Effect.None, { trace });
   if (!response?.staleVersion) return cached;
   const age = response.staleAgeSeconds.toFixed(1);
   const details = { reason: "STALE_VALUE", metadata: { key, age_seconds: age } };
@@ -32,7 +32,7 @@ export async function verify(
     ifVersion: response.staleVersion,
     cause: driver.DeleteCause.FOUND_STALE,
   });
-  await router.operation(key, { delete: deletion }, Effect.Once, { traceparent }).catch(onError);
+  await router.operation(key, { delete: deletion }, Effect.Once, { trace }).catch(onError);
   return loaded;
 }
 

@@ -8,9 +8,17 @@ import { Duplex, Writable } from "node:stream";
 import { setTimeout as delay } from "node:timers/promises";
 import { create } from "@bufbuild/protobuf";
 import { TimestampSchema } from "@bufbuild/protobuf/wkt";
-import { BasicTracerProvider, InMemorySpanExporter, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-base";
+import { Metadata } from "@grpc/grpc-js";
+import {
+  BasicTracerProvider,
+  InMemorySpanExporter,
+  SamplingDecision,
+  SimpleSpanProcessor,
+  type Sampler,
+} from "@opentelemetry/sdk-trace-base";
 import { beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { AbandonedWrites } from "../src/abandoned.js";
+import { Batch } from "../src/batch.js";
 import { Call, Effect } from "../src/call.js";
 import { Cluster } from "../src/cluster.js";
 import { DriverServiceClient, GetRequest } from "../src/generated/cacheservice/driver/v1/driver.js";
@@ -523,4 +531,24 @@ test("each call has a span, without its key", async () => {
     { "db.system.name": "cacheservice", "db.operation.name": "set" },
     { "db.system.name": "cacheservice", "db.operation.name": "incr", "error.type": "NOT_A_COUNTER" },
   ]);
+});
+
+const FITS = `a=${"x".repeat(254)},b=${"y".repeat(253)}`;
+
+test.each([
+  ["a short one", "a=1,b=2", "a=1,b=2"],
+  ["a member too many", `${FITS},c=3`, FITS],
+  ["a byte too many", `${FITS}y`, FITS.slice(0, 256)],
+  ["an invalid one", "a=\n", undefined],
+])("calls carry the whole members of their tracestate that fit: %s", async (_, state, sent) => {
+  const sampler = {
+    shouldSample: () => ({ decision: SamplingDecision.RECORD_AND_SAMPLED, traceState: { serialize: () => state } }),
+  } as Sampler;
+  const cache = connect({ tracerProvider: new BasicTracerProvider({ sampler }) });
+  const [requests, headers] = [vi.spyOn(Batch.prototype, "request"), vi.spyOn(Metadata.prototype, "set")];
+  onTestFinished(() => void vi.restoreAllMocks());
+  await cache.get(key);
+  await cache.invalidateTag(key);
+  expect(requests.mock.results[0].value.tracestates).toEqual(sent ? [sent] : []);
+  expect(headers.mock.calls.find(([name]) => name === "tracestate")?.[1]).toBe(sent);
 });
