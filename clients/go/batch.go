@@ -50,9 +50,9 @@ func (k batchKind) unknown() error {
 
 // batch is one ExchangeRequest. Callers add rows under the queue's mutex, and read the results once done is closed.
 type batch struct {
-	node       *node
-	kind       batchKind
-	inLoader   bool
+	node *node
+	kind batchKind
+	nesting
 	requestID  uint64 // Of row 0. The other rows count up from it.
 	keys       []string
 	operations []*driver.KeyOperation
@@ -101,12 +101,12 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 	}
 	var b *batch
 	for i := len(q.batches) - 1; i >= 0 && b == nil; i-- {
-		if q.batches[i].inLoader == call.inLoader {
+		if q.batches[i].nesting == call.nesting {
 			b = q.batches[i]
 		}
 	}
 	if b == nil || len(b.keys) == maxBatchRows || b.bytes+size > maxBatchBytes {
-		b = &batch{node: n, kind: call.kind, inLoader: call.inLoader, requestID: 1 + rand.Uint64N(1<<62-maxBatchRows), done: make(chan struct{})}
+		b = &batch{node: n, kind: call.kind, nesting: call.nesting, requestID: 1 + rand.Uint64N(1<<62-maxBatchRows), done: make(chan struct{})}
 		b.keys = make([]string, 0, q.rows)
 		q.batches = append(q.batches, b)
 		if last := len(q.idle) - 1; last >= 0 {
@@ -347,7 +347,7 @@ func (b *batch) request(expires time.Time, clock clock) *driver.ExchangeRequest 
 	case getColumns, leasedGetColumns:
 		columns := &driver.GetColumns{Keys: b.sentKeys, ValuesOnly: true, InLoader: b.inLoader}
 		if b.kind == leasedGetColumns {
-			columns.Lease = &driver.LeaseOptions{ShortFirst: true, Verifies: true}
+			columns.Lease = &driver.LeaseOptions{ShortFirst: true, Verifies: true, NeedsPermit: b.needsPermit}
 		}
 		request.Batch = &driver.ExchangeRequest_Get{Get: columns}
 		return request

@@ -31,7 +31,7 @@ type Entry[T any] struct {
 func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 	ctx, span := startSpan(ctx, "get")
 	defer span.end(&err)
-	read := call{key: key, kind: getColumns, inLoader: isInLoader(ctx)}
+	read := call{key: key, kind: getColumns, nesting: nesting{inLoader: isInLoader(ctx)}}
 	if err := c.client.cluster.execute(ctx, &read); err != nil {
 		return value, err
 	}
@@ -104,7 +104,7 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 	defer span.end(&err)
 	calls := make([]*call, len(keys))
 	for i, key := range keys {
-		calls[i] = &call{key: key, kind: getColumns, inLoader: isInLoader(ctx)}
+		calls[i] = &call{key: key, kind: getColumns, nesting: nesting{inLoader: isInLoader(ctx)}}
 	}
 	values = make(map[string]T, len(keys))
 	return values, c.executeMany(ctx, calls, func(read *call) {

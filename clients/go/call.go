@@ -29,7 +29,7 @@ type call struct {
 	operation *driver.KeyOperation // Nil for reads in columns.
 	attempt   **pb.Attempt         // The operation's field, if it is a write.
 	kind      batchKind
-	inLoader  bool // For reads in columns.
+	nesting        // For reads in columns.
 	once      bool // The write is not idempotent, so its caller must learn whether it was executed.
 	renewal   bool // It continues the call that acquired a lock, so it waits for no abandoned write.
 	finished  bool

@@ -44,6 +44,10 @@ type Config struct {
 	// LoadTimeout limits a Loader, and the wait for those of other callers. The default is one minute. If it is set,
 	// a caller whose load is held back waits for as long, instead of getting ErrOriginBusy after 10 seconds.
 	LoadTimeout time.Duration
+	// IsOutage overrides what the error of a Loader means: an outage, which may get an old value, or else the
+	// application's answer, which never does. If ok is false, the client decides; see [Cache.GetOrLoad]. If it does
+	// not know the error, it asks again about those that it wraps.
+	IsOutage func(err error) (isOutage, ok bool)
 	// CompressAbove compresses values of more bytes than this; 0 turns compression off. Typed views read compressed
 	// values in any case. With other codecs, either all clients of a key have it on, with any threshold, or none.
 	CompressAbove int
@@ -87,6 +91,7 @@ func New(config Config) (*Client, error) {
 		log:      cmp.Or(config.Logger, slog.Default()),
 		outdated: make(chan *node, 1),
 	}
+	nodes.described, nodes.markDescribed = context.WithCancel(life)
 	nodes.view.Store(&view{})
 	if err := nodes.adopt(nil); err != nil {
 		disconnect()
@@ -94,7 +99,7 @@ func New(config Config) (*Client, error) {
 	}
 	nodes.refreshFrom(nodes.pick("", nil))
 	go nodes.followTopology()
-	nodes.loads = newLoads(nodes, config.LoadTimeout)
+	nodes.loads = newLoads(nodes, config)
 	c := &Client{cluster: nodes, compressAbove: config.CompressAbove}
 	c.Cache = WithCodec(c, plainBytes{})
 	c.close = sync.OnceFunc(func() {

@@ -43,6 +43,9 @@ type cluster struct {
 	repeats      sync.Map // By pattern, a function that waits for the running repeat.
 	loads        *loads
 	releases     releases
+
+	described     context.Context // Ends when a node has first responded to a request for the topology.
+	markDescribed context.CancelFunc
 }
 
 // view is an immutable snapshot of the topology.
@@ -138,6 +141,18 @@ func (c *cluster) refreshIfDue(n *node) {
 	}
 }
 
+// awaitTopology gives a new client the time to learn the topology, which may arrive after its first lease. If that
+// takes too long, later callers do not wait.
+func (c *cluster) awaitTopology(ctx context.Context) {
+	if c.described.Err() == nil && !c.isDown() {
+		patient, cancel := context.WithTimeout(ctx, c.patience(ctx))
+		defer cancel()
+		if !await(patient, c.described.Done()) && ctx.Err() == nil {
+			c.markDescribed()
+		}
+	}
+}
+
 // followTopology serves refreshFrom until the client is closed. While the view lacks a majority, it searches for one.
 // Under a limit it asks even while the client is idle: once an outage has begun, it is too late to learn its share.
 func (c *cluster) followTopology() {
@@ -168,6 +183,9 @@ func (c *cluster) followTopology() {
 			topology, err := n.describe()
 			if err == nil {
 				err = c.adopt(c.preferMajority(topology))
+			}
+			if !isTransient(err) {
+				c.markDescribed()
 			}
 			if source = n; err != nil {
 				source = nil

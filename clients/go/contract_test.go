@@ -3,6 +3,7 @@ package cacheservice_test
 import (
 	"context"
 	"crypto/rand"
+	"database/sql"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -275,7 +276,44 @@ func TestStaleValues(t *testing.T) {
 
 		must(f.cache.Set(f.ctx, f.key, "fallback", TTL(time.Millisecond), StaleIfError(time.Hour)))
 		f.eventually(f.isMissing)
-		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, returning("", os.ErrClosed))), "fallback")
+		f.equal(must(f.cache.GetOrLoad(f.ctx, f.key, returning("", os.ErrDeadlineExceeded))), "fallback")
+	})
+}
+
+func TestOnlyAnOutageGetsTheOldValue(t *testing.T) {
+	contract(t, func(f fixture) {
+		for i, c := range []struct {
+			err              error
+			staleIfError     time.Duration // Of the call.
+			getsOld, isEnded bool
+		}{
+			{os.ErrDeadlineExceeded, 0, true, false},
+			{sql.ErrNoRows, 0, false, true},
+			{sql.ErrNoRows, time.Hour, false, true},
+			{os.ErrClosed, 0, false, false},
+			{os.ErrClosed, time.Hour, true, false},
+		} {
+			for j, period := range []Option{Stale(time.Hour), StaleIfError(time.Hour)} {
+				key := fmt.Sprint(f.key, i, j)
+				must(f.cache.Set(f.ctx, key, "old", TTL(time.Millisecond), period))
+				f.eventually(func() bool { entry, err := f.cache.Lookup(f.ctx, key); return err != nil || entry.Stale })
+				value, err := f.cache.GetOrLoad(f.ctx, key, returning("", c.err), StaleIfError(c.staleIfError))
+				f.equal([]any{key, value == "old", err == c.err}, []any{key, c.getsOld, !c.getsOld})
+				value, _ = f.other.GetOrLoad(f.ctx, key, returning("", os.ErrDeadlineExceeded))
+				f.equal([]any{key, value == "old"}, []any{key, !c.isEnded})
+			}
+		}
+	})
+}
+
+func TestAnswerLeavesANewerValue(t *testing.T) {
+	contract(t, func(f fixture) {
+		_, err := f.cache.GetOrLoad(f.ctx, f.key, func(ctx context.Context) (string, error) {
+			must(f.other.Set(ctx, f.key, "new", TTL(time.Millisecond), Stale(time.Hour)))
+			return "", sql.ErrNoRows
+		})
+		f.is(err, sql.ErrNoRows)
+		f.eventually(func() bool { return must(f.cache.Lookup(f.ctx, f.key)).Stale })
 	})
 }
 

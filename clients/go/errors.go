@@ -49,7 +49,7 @@ var (
 	// Do not query the database instead. It also matches ErrLoadFailed.
 	//
 	// If it occurs while the database is idle, look for a [Loader] that calls GetOrLoad with the request's context
-	// instead of its own. That call needs a second place, so such loaders can hold all places and wait for each other.
+	// instead of its own. That call needs a second permit, so such loaders can hold all permits and wait for each other.
 	ErrOriginBusy = kind(codes.Aborted, "ORIGIN_BUSY", "the origin is busy")
 )
 

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	. "cacheservice"
@@ -28,6 +29,10 @@ import (
 // network lies between the clients and the fake.
 type network struct {
 	*cachetest.Server
+	config                      Config       // Of a client behind it.
+	describeTakes               atomic.Int64 // A time.Duration.
+	mutex                       sync.Mutex
+	operations                  []*driver.KeyOperation
 	slowRequests, lostResponses atomic.Int32 // How many of the next ones.
 	batches                     atomic.Int32
 	frozen                      atomic.Pointer[chan struct{}] // Holds all calls until it is closed.
@@ -43,10 +48,29 @@ type faultyStream struct {
 
 func (s faultyStream) SendMsg(message any) error {
 	s.batches.Add(1)
+	s.note(message.(*driver.ExchangeRequest))
 	if s.last.Store(message.(*driver.ExchangeRequest)); s.slowRequests.Add(-1) >= 0 {
 		time.Sleep(500 * time.Millisecond)
 	}
 	return s.ClientStream.SendMsg(message)
+}
+
+// note keeps the operations of a request. A flat one has the number of the operation's field, and its encoding.
+func (n *network) note(request *driver.ExchangeRequest) {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	n.operations = append(n.operations, request.GetOperations().GetOperations()...)
+	if flat := request.GetFlat(); flat.GetKind() == driver.FlatKind_FLAT_KIND_KEY_RPC {
+		field, operation := protowire.AppendTag(nil, protowire.Number(flat.GetFirst()), protowire.BytesType), &driver.KeyOperation{}
+		must(0, proto.Unmarshal(protowire.AppendBytes(field, flat.Value), operation))
+		n.operations = append(n.operations, operation)
+	}
+}
+
+func (n *network) sent() []*driver.KeyOperation {
+	n.mutex.Lock()
+	defer n.mutex.Unlock()
+	return n.operations
 }
 
 func (n *network) freeze() (thaw func()) {
@@ -101,10 +125,12 @@ func simulate(t *testing.T, test func(fixture, *network)) {
 			}
 			err := call(ctx, method, request, response, conn, options...)
 			if described, ok := response.(*pb.DescribeResponse); ok {
+				time.Sleep(time.Duration(n.describeTakes.Load()))
 				described.Topology = proto.CloneOf(n.topology.Load())
 			}
 			return err
 		}))
+		n.config = config
 		test(newFixture(t, config), n)
 		time.Sleep(time.Second) // Lets slow requests arrive.
 	})

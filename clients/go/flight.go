@@ -30,6 +30,7 @@ type loads struct {
 	timeout   time.Duration
 	placeWait time.Duration // For which a caller may be held back.
 	tooSlow   error         // The cause with which a loader's context ends after the timeout.
+	isOutage  predicate
 	life      context.Context
 	cancel    context.CancelFunc
 	waits     semaphore
@@ -60,6 +61,7 @@ type flight struct {
 type outcome struct {
 	data         []byte
 	err          error
+	kind         pb.ErrorKind        // Set if err is a loader's failure.
 	storedAt     uint64              // When the Set was sent that has stored it, by loads.clock.
 	isAbandoned  bool                // The loader's caller has left.
 	heldBack     *driver.LoadFailure // In an outage, why its load has got no place.
@@ -77,6 +79,11 @@ func (o outcome) hasReturned() bool {
 	return isUnencodable || o.isLoaded()
 }
 
+// mayGetOld reports whether a cached value with that outcome may replace this error.
+func (o outcome) mayGetOld(old pb.GetOutcome) bool {
+	return o.kind != answerError && (o.kind != otherError || old != pb.GetOutcome_GET_OUTCOME_STALE)
+}
+
 // shared returns another caller's copy of a loaded outcome.
 func (o outcome) shared() outcome {
 	if o.err != nil {
@@ -89,28 +96,36 @@ func outcomeOf(found pb.GetOutcome, data []byte) outcome {
 	return outcome{data: data, err: missingValue(found)}
 }
 
-// waitTime is how long a loader has waited for other loads.
-type waitTime struct {
-	outer *waitTime // Of the enclosing loader, or nil.
-	total atomic.Int64
-	until atomic.Pointer[time.Time]
+// nesting is how a read relates to the loads around it. Reads that differ in it share neither a batch nor a poll.
+type nesting struct {
+	inLoader    bool
+	needsPermit bool // It is in a loader, but no load around it has a permit at its origin.
 }
 
-// add counts a wait that lasts until now, also for the enclosing loaders. Waits at the same time count once.
-func (w *waitTime) add(began time.Time) {
-	for now := time.Now(); w != nil; w = w.outer {
+// frame is what the loads within a loader know of it.
+type frame struct {
+	outer     *frame // Of the enclosing loader, or nil.
+	key       string
+	isRunning atomic.Bool
+	waited    atomic.Int64 // How long it has waited for other loads.
+	until     atomic.Pointer[time.Time]
+}
+
+// addWait counts a wait that lasts until now, also for the enclosing loaders. Waits at the same time count once.
+func (f *frame) addWait(began time.Time) {
+	for now := time.Now(); f != nil; f = f.outer {
 		took := now.Sub(began)
-		if until := w.until.Swap(&now); until != nil {
+		if until := f.until.Swap(&now); until != nil {
 			took = max(0, min(took, now.Sub(*until)))
 		}
-		w.total.Add(int64(took))
+		f.waited.Add(int64(took))
 	}
 }
 
 type pollKey struct {
-	key      string
-	ticket   uint64
-	inLoader bool
+	key     string
+	ticket  uint64
+	nesting nesting
 }
 
 // poll is a read that waiting callers share.
@@ -122,10 +137,10 @@ type poll struct {
 	isAbandoned bool
 }
 
-// newLoads takes Config.LoadTimeout, which may be 0.
-func newLoads(c *cluster, stated time.Duration) *loads {
-	timeout := cmp.Or(stated, time.Minute)
-	l := &loads{cluster: c, timeout: timeout, placeWait: cmp.Or(stated, maxHeldBack), flights: map[string]*flight{}}
+func newLoads(c *cluster, config Config) *loads {
+	timeout := cmp.Or(config.LoadTimeout, time.Minute)
+	l := &loads{cluster: c, timeout: timeout, placeWait: cmp.Or(config.LoadTimeout, maxHeldBack), isOutage: config.IsOutage}
+	l.flights = map[string]*flight{}
 	l.tooSlow = kind(codes.DeadlineExceeded, "", fmt.Sprintf("the loader took over %v (Config.LoadTimeout)", timeout))
 	l.waits, l.refreshes = make(semaphore, maxLeaseWaits), make(semaphore, maxRefreshes)
 	l.origins = outageOrigins{cluster: c, byName: map[string]*origin.Origin{}}

@@ -24,11 +24,13 @@ const (
 	leaseWait       = time.Second // For which a node holds one request for a value that another process is loading.
 	maxFailureBytes = 1_024
 
-	firstRenewal  = 250 * time.Millisecond // A quarter of a short lease. Faster loads send no renewal.
-	firstPause    = 20 * time.Millisecond  // Of a caller that is held back in an outage. It doubles up to leaseWait.
-	minPatience   = 20 * time.Millisecond  // Or else requests that are almost late would all go to the origin.
-	maxHeldBack   = 10 * time.Second       // Unless Config.LoadTimeout is set.
-	maxNestedWait = 10 * time.Second       // Of a loader for another load, which may be waiting for it in turn.
+	firstRenewal    = 250 * time.Millisecond // A quarter of a short lease. Faster loads send no renewal.
+	maxRenewalPause = 750 * time.Millisecond
+	permitMs        = 2_500                 // For which a node keeps a load's permit after a renewal, so that a process that ends loses it.
+	firstPause      = 20 * time.Millisecond // Of a caller that is held back in an outage. It doubles up to leaseWait.
+	minPatience     = 20 * time.Millisecond // Or else requests that are almost late would all go to the origin.
+	maxHeldBack     = 10 * time.Second      // Unless Config.LoadTimeout is set.
+	maxNestedWait   = 10 * time.Second      // Of a loader for another load, which may be waiting for it in turn.
 )
 
 // A Loader reads a value from its origin, such as a database. It returns [ErrNotFound] if there is none.
@@ -43,7 +45,8 @@ const (
 // If it ignores its context, its value is stored even after the caller's has ended. The client cannot see that
 // another context, or the end of a transaction, has cut it short.
 //
-// Pass its context to its own calls of GetOrLoad. Only then are they part of its load; see [ErrOriginBusy].
+// Pass its context to its own calls of GetOrLoad. Only then do those of the same origin share its permit; see
+// [ErrOriginBusy].
 type Loader[T any] func(ctx context.Context) (T, error)
 
 // RecentlyChanged tells a [Loader], from its context, whether its key may have been deleted or invalidated within the
@@ -60,7 +63,7 @@ type recentlyChanged struct{}
 // A [Loader] that is cut short must return an error, because a fallback may be cached.
 //
 // One caller refreshes a value that is [Stale] or about to expire, and the others get the cached one. So does that
-// caller if its loader fails or its deadline passes. No loader outlives its call, except with [InBackground].
+// caller after an outage, or if its deadline passes. No loader outlives its call, except with [InBackground].
 //
 // In a namespace with the setting verify, the loader also runs for a share of the hits, under the same rule. The caller
 // gets the cached value whatever happens, unless it proves stale. It is then logged and deleted.
@@ -72,8 +75,11 @@ type recentlyChanged struct{}
 // that is held back gets an old value within [StaleIfError], or waits for its turn. It gets [ErrOriginBusy] after 10
 // seconds, or after Config.LoadTimeout if that is set. If its context ends first, the error matches that one's too.
 //
-// A loader's error goes only to its own caller, unless [StaleIfError] applies. After two slow failures in a row, the
-// others get [ErrLoadFailed]. A wait for others ends after Config.LoadTimeout.
+// A loader's error goes only to its own caller. An outage, such as a timeout, a lost connection or HTTP 503, is replaced
+// by an old value if there is one. The application's answer, such as sql.ErrNoRows or HTTP 403, never is, and ends that
+// value's stale periods. Any other error gets a stale value only if the call has [StaleIfError]. Config.IsOutage
+// overrides this. After two slow failures in a row that are no answers, the other callers get [ErrLoadFailed]. A wait for
+// others ends after Config.LoadTimeout.
 func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], options ...Option) (value T, err error) {
 	ctx, span := startSpan(ctx, "get_or_load")
 	defer span.end(&err)
@@ -89,9 +95,9 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 	case ctx.Value(loading{flights, key}) != nil:
 		return value, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
 	}
-	job := load{loads: flights, key: strings.Clone(key), options: o, loader: c.encoding(loader), values: c, inLoader: isInLoader(ctx)}
-	job.waited = new(waitTime)
-	job.waited.outer, _ = ctx.Value(loading{}).(*waitTime)
+	job := load{loads: flights, key: strings.Clone(key), options: o, loader: c.encoding(loader), values: c}
+	job.inLoader, job.frame = isInLoader(ctx), &frame{key: job.key}
+	job.frame.outer, _ = ctx.Value(loading{}).(*frame)
 	for round := 0; ; round++ {
 		var result outcome
 		if round < 2 {
@@ -151,7 +157,7 @@ func (c *cluster) patience(ctx context.Context) time.Duration {
 	return c.timeout
 }
 
-// loading marks the context of a key's loader. Its zero value marks that of any loader, and has its waitTime.
+// loading marks the context of a key's loader. Its zero value marks that of any loader, and has its frame.
 type loading struct {
 	loads *loads
 	key   string
@@ -162,17 +168,18 @@ func isInLoader(ctx context.Context) bool { return ctx.Value(loading{}) != nil }
 // load is one call of GetOrLoad, on encoded values.
 type load struct {
 	*loads
-	key       string
-	options   *options
-	loader    Loader[[]byte]
-	values    comparer
-	inLoader  bool
-	calledAt  uint64 // By loads.clock.
-	began     time.Time
-	waitEnds  time.Time
-	waited    *waitTime
-	heldBack  *driver.LoadFailure // Why nobody may load the key yet, if that is so.
-	freePlace func()              // Set if its load has one of the client's places in an outage.
+	key     string
+	options *options
+	loader  Loader[[]byte]
+	values  comparer
+	nesting
+	calledAt    uint64 // By loads.clock.
+	began       time.Time
+	waitEnds    time.Time
+	frame       *frame
+	isImpatient bool                // It is in a loader, and loads for itself once its wait for another load is over.
+	heldBack    *driver.LoadFailure // Why nobody may load the key yet, if that is so.
+	freePlace   func()              // Set if its load has one of the client's places in an outage.
 
 	verification *driver.Verification // Under a lease for that, the loader fills it in.
 }
@@ -194,12 +201,12 @@ func (r reading) mustWait() bool {
 
 // get tries the cache again for as long as the load is held back in an outage.
 func (l load) get(ctx context.Context) outcome {
-	l.began = time.Now()
-	l.calledAt, l.waitEnds = l.clock.Load(), l.began.Add(l.timeout)
 	if l.inLoader {
-		l.waitEnds = l.began.Add(min(l.timeout, maxNestedWait))
+		l.cluster.awaitTopology(ctx)
 	}
+	l.began, l.calledAt = time.Now(), l.clock.Load()
 	for pause, askedAt := firstPause, l.began; ; pause, askedAt = min(2*pause, leaseWait), time.Now() {
+		l.planWait()
 		result := l.try(ctx)
 		if l.heldBack = result.heldBack; l.heldBack == nil {
 			return result
@@ -207,9 +214,21 @@ func (l load) get(ctx context.Context) outcome {
 		if l.isRefused(askedAt) {
 			return l.stopWaiting(ctx)
 		}
-		if l.await(ctx, l.life.Done(), pause/2+rand.N(pause/2)); !l.mayWait(ctx) {
+		l.await(ctx, l.life.Done(), pause/2+rand.N(pause/2))
+		if l.frame.outer.addWait(askedAt); !l.mayWait(ctx) {
 			return l.stopWaiting(ctx)
 		}
+	}
+}
+
+// planWait decides by the latest topology whether a nested load needs a permit, and how long the caller waits.
+func (l *load) planWait() {
+	if v := l.cluster.view.Load(); l.inLoader {
+		l.needsPermit = v.needsPermit(l.key, l.frame.outer)
+		l.isImpatient = !l.needsPermit || v.originOf(namespaceOf(l.key)).MaxConcurrentLoads == 0 // Or else it would pass the limit.
+	}
+	if l.waitEnds = l.began.Add(l.timeout); l.isImpatient {
+		l.waitEnds = l.began.Add(min(l.timeout, maxNestedWait))
 	}
 }
 
@@ -221,7 +240,7 @@ func (l load) try(ctx context.Context) outcome {
 		// All who wait for a flight ask the node at the same moments, and so share that read.
 		if f := l.leased(l.key); f != nil && l.await(ctx, f.done, leaseWait-time.Since(f.began)%leaseWait) &&
 			f.isLoaded() && (l.calledAt < f.beganAt || l.calledAt < f.storedAt && !l.inLoader) {
-			l.waited.outer.add(began)
+			l.frame.outer.addWait(began)
 			return f.shared()
 		}
 		if !l.mayWait(ctx) || l.isRefused(askedAt) {
@@ -229,7 +248,7 @@ func (l load) try(ctx context.Context) outcome {
 		}
 		askedAt = time.Now()
 		found, err = l.poll(ctx, found, round)
-		l.waited.outer.add(began)
+		l.frame.outer.addWait(began)
 	}
 	switch {
 	case err != nil && l.heldBack != nil && hasEnded(ctx):
@@ -241,7 +260,7 @@ func (l load) try(ctx context.Context) outcome {
 	case found.lease.GetVerify():
 		return l.verify(ctx, found.lease, outcomeOf(found.outcome, found.data))
 	case found.outcome != pb.GetOutcome_GET_OUTCOME_MISS:
-		return l.refresh(ctx, found.lease, outcomeOf(found.outcome, found.data))
+		return l.refresh(ctx, found)
 	case found.lease != nil:
 		return l.lead(ctx, found.lease, l.start(l.key))
 	case found.awaited == driver.AwaitedLoad_AWAITED_LOAD_FAILED:
@@ -264,7 +283,7 @@ func (l load) read(ctx context.Context) (reading, error) {
 	if l.cluster.isDown() && ctx.Err() == nil {
 		return reading{}, ErrUnavailable
 	}
-	read := call{key: l.key, kind: leasedGetColumns, inLoader: l.inLoader}
+	read := call{key: l.key, kind: leasedGetColumns, nesting: l.nesting}
 	if err := l.execute(ctx, l.cluster.patience(ctx), &read); err != nil {
 		return reading{}, err
 	}
@@ -293,7 +312,7 @@ func (l load) execute(caller context.Context, patience time.Duration, read *call
 // poll asks the node again, in one read for the callers with this ticket. It returns last if it learns nothing new.
 func (l load) poll(ctx context.Context, last reading, round int) (reading, error) {
 	ticket := last.ticket
-	key := pollKey{l.key, ticket, l.inLoader}
+	key := pollKey{l.key, ticket, l.nesting}
 	entry, isShared := l.polls.LoadOrStore(key, &poll{sentAt: l.clock.Add(1), done: make(chan struct{})})
 	p := entry.(*poll)
 	switch {
@@ -330,7 +349,8 @@ func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ rea
 	if l.heldBack != nil {
 		patience = max(patience, l.cluster.timeout) // A late response must not let this caller pass.
 	}
-	request := &driver.GetRequest{Key: l.key, Lease: &driver.LeaseOptions{ShortFirst: true}, Ticket: ticket, InLoader: l.inLoader}
+	options := &driver.LeaseOptions{ShortFirst: true, NeedsPermit: l.needsPermit}
+	request := &driver.GetRequest{Key: l.key, Lease: options, Ticket: ticket, InLoader: l.inLoader}
 	var r *driver.GetResponse
 	isUnary := wait > 0 && l.waits.tryAcquire() // Thousands of unary calls would overload the node.
 	if isUnary {
@@ -366,7 +386,7 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 	l.heldBack = nil
 	var heldBack *driver.LoadFailure
 	admit := func() bool {
-		if isInOutage && !l.inLoader {
+		if isInOutage && (!l.inLoader || l.needsPermit) {
 			l.freePlace, heldBack = l.origins.admit(l.key)
 		}
 		return heldBack == nil
@@ -381,13 +401,15 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 			return l.lead(ctx, nil, f)
 		}
 		isDone := l.await(ctx, f.done, wait)
-		switch l.waited.outer.add(began); {
+		switch l.frame.outer.addWait(began); {
 		case !isDone || f.isAbandoned:
 			if !l.mayWait(ctx) {
 				return l.stopWaiting(ctx)
 			}
 		case f.isLoaded():
 			return f.shared()
+		case f.kind == answerError: // Each caller gets its own.
+			awaited = 2
 		default:
 			awaited++
 			if _, ok := f.err.(*unencodable); !ok && time.Since(f.began) >= origin.SlowFailure {
@@ -417,7 +439,8 @@ func (l load) mayWait(ctx context.Context) bool {
 // isRefused reports whether the caller was held back although it asked after its time. By then, a load that was hanging
 // when it came has lost its place.
 func (l load) isRefused(askedAt time.Time) bool {
-	return l.heldBack != nil && askedAt.Sub(l.began) >= l.placeWait
+	waited := askedAt.Sub(l.began)
+	return l.heldBack != nil && (waited >= l.placeWait || l.inLoader && waited >= maxNestedWait)
 }
 
 func (l load) stopWaiting(ctx context.Context) outcome {
@@ -430,15 +453,16 @@ func (l load) stopWaiting(ctx context.Context) outcome {
 		return outcome{err: busy}
 	case err != nil:
 		return outcome{err: err}
-	case l.inLoader:
+	case l.isImpatient:
 		return l.lead(ctx, nil, nil)
 	}
 	return outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v (Config.LoadTimeout)", l.timeout))}
 }
 
-// refresh returns a new value if this caller has the lease and can load one, and otherwise the cached one.
-func (l load) refresh(ctx context.Context, lease *driver.LeaseAt, cached outcome) outcome {
-	switch {
+// refresh returns a new value if this caller has the lease and can load one. Otherwise it returns the cached one,
+// unless that must not replace the loader's error.
+func (l load) refresh(ctx context.Context, cached reading) outcome {
+	switch lease := cached.lease; {
 	case lease == nil:
 	case l.options.inBackground:
 		l.loadInBackground(ctx, lease)
@@ -447,11 +471,11 @@ func (l load) refresh(ctx context.Context, lease *driver.LeaseAt, cached outcome
 		if ctx.Err() == context.Canceled {
 			return outcome{err: ctx.Err()}
 		}
-		if result.hasReturned() {
+		if result.hasReturned() || !result.mayGetOld(cached.outcome) {
 			return result
 		}
 	}
-	return cached
+	return outcomeOf(cached.outcome, cached.data)
 }
 
 // loadInBackground starts a load, or releases the lease if there are too many such loads.
@@ -505,6 +529,9 @@ func (l load) runLoader(caller context.Context, lease *driver.LeaseAt, f *flight
 	running, markReturned := context.WithCancel(l.life) // A closed client could not report the loader's end.
 	defer markReturned()
 	if !l.spawn(func() {
+		if lease != nil {
+			go l.keepRenewing(wanted, running, traced, lease)
+		}
 		result, stillLoading := l.supervise(wanted, running, traced, lease, loaded)
 		l.finish(l.key, f, result)
 		if ended <- result; stillLoading {
@@ -515,18 +542,23 @@ func (l load) runLoader(caller context.Context, lease *driver.LeaseAt, f *flight
 		l.finish(l.key, f, outcome{isAbandoned: true})
 		return outcome{err: ErrClosed}
 	}
-	result.data, result.err = l.callLoader(watched)
+	if result.data, result.err = l.callLoader(watched); !result.hasReturned() {
+		result = l.failure(result.err)
+	}
 	if markReturned(); l.freePlace != nil {
 		l.freePlace()
 	}
 	if hasEnded(ctx) || !send(wanted, loaded, result) {
 		if err := l.interrupted(caller); err != nil {
-			if result.isLoaded() && !watched.isHeeded.Load() {
-				send(wanted, loaded, result)
+			if watched.isHeeded.Load() || !result.isLoaded() && result.kind != answerError {
+				return outcome{err: err}
 			}
-			return outcome{err: err}
+			if send(wanted, loaded, result); result.isLoaded() {
+				return outcome{err: err}
+			}
+			return result
 		}
-		result = outcome{err: l.tooSlow}
+		result = l.failure(l.tooSlow)
 		<-wanted.Done()
 	}
 	storing, stop := context.WithTimeout(caller, l.cluster.patience(caller))
@@ -546,7 +578,7 @@ func detached(ctx context.Context) context.Context {
 }
 
 func (l load) loaderContext(ctx context.Context, lease *driver.LeaseAt) (context.Context, context.CancelFunc) {
-	ctx = context.WithValue(context.WithValue(ctx, loading{}, l.waited), loading{l.loads, l.key}, true)
+	ctx = context.WithValue(context.WithValue(ctx, loading{}, l.frame), loading{l.loads, l.key}, true)
 	if lease.GetRecentlyChanged() {
 		ctx = context.WithValue(ctx, recentlyChanged{}, true)
 	} else {
@@ -557,51 +589,61 @@ func (l load) loaderContext(ctx context.Context, lease *driver.LeaseAt) (context
 	return ctx, func() { stop(); cancel() }
 }
 
-// supervise renews the lease until the loader has returned or is no longer wanted. It then fills or releases it,
-// and reports whether it has told the node that the loader is still running.
+// keepRenewing renews the lease and the permit while the loader is running. A loader that is no longer wanted has no
+// lease, but keeps its permit until it is overdue.
 //
-// Renewals go on after a refusal, which may only mean that the key's primary was unreachable. The pauses double, and
-// no renewal waits for an earlier one, so a short lease survives the loss of the first.
-func (l load) supervise(wanted, running, ctx context.Context, lease *driver.LeaseAt, loaded <-chan outcome) (outcome, bool) {
-	began, longest := time.Now(), time.Duration(max(lease.GetLeaseMs(), 3))*time.Millisecond/3
-	for age, pause := time.Duration(0), min(firstRenewal, longest); ; pause = min(age, longest) {
-		var renewal <-chan time.Time
-		if lease != nil {
-			renewal = time.After(pause)
+// Renewals go on after a refusal, because a void load keeps its permit too. No renewal waits for an earlier one, so a
+// short lease survives the loss of the first.
+func (l load) keepRenewing(wanted, running, ctx context.Context, lease *driver.LeaseAt) {
+	term := time.Duration(max(lease.LeaseMs, 3)) * time.Millisecond
+	began, longest := time.Now(), min(term/3, maxRenewalPause)
+	for pause := min(firstRenewal, longest); sleep(running, pause); pause = min(time.Since(began), longest) {
+		if wanted.Err() != nil && time.Since(began) >= term {
+			return
 		}
-		select {
-		case <-renewal:
-			age += pause
-			operation := &driver.KeyOperation{Operation: &driver.KeyOperation_Renew{Renew: &driver.HeldLease{Key: l.key, LeaseToken: lease.Token}}}
-			go l.cluster.execute(ctx, &call{key: l.key, operation: operation})
-		case result := <-loaded:
-			return l.end(ctx, lease, result, time.Since(began)), false
-		case <-wanted.Done():
-			result, stillLoading := outcome{err: l.tooSlow}, running.Err() == nil
-			if context.Cause(wanted) != l.tooSlow {
-				result = outcome{err: wanted.Err(), isAbandoned: true}
-			}
-			if lease == nil {
-				return result, false
-			}
-			return l.release(ctx, lease, result, stillLoading), stillLoading
-		}
+		held := &driver.HeldLease{Key: l.key, LeaseToken: lease.Token, PermitMs: permitMs}
+		go l.cluster.execute(ctx, &call{key: l.key, operation: &driver.KeyOperation{Operation: &driver.KeyOperation_Renew{Renew: held}}})
 	}
 }
 
+// supervise waits until the loader has returned or is no longer wanted. It then fills or releases the lease, and
+// reports whether it has told the node that the loader is still running.
+func (l load) supervise(wanted, running, ctx context.Context, lease *driver.LeaseAt, loaded <-chan outcome) (outcome, bool) {
+	began := time.Now()
+	select {
+	case result := <-loaded:
+		return l.end(ctx, lease, result, time.Since(began)), false
+	case <-wanted.Done():
+	}
+	result, stillLoading := outcome{err: wanted.Err(), isAbandoned: true}, running.Err() == nil
+	if context.Cause(wanted) == l.tooSlow {
+		result = l.failure(l.tooSlow)
+	}
+	if lease == nil {
+		return result, false
+	}
+	return l.release(ctx, lease, result, stillLoading), stillLoading
+}
+
 func (l load) releaseRequest(lease *driver.LeaseAt, stillLoading bool) *driver.ReleaseLeaseRequest {
-	waited := time.Duration(l.waited.total.Load())
-	return &driver.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, WaitedMs: uint32(waited.Milliseconds()), StillLoading: stillLoading}
+	waited := time.Duration(l.frame.waited.Load())
+	request := &driver.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, WaitedMs: uint32(waited.Milliseconds())}
+	if stillLoading {
+		request.StillLoading, request.PermitMs = true, permitMs
+	}
+	return request
 }
 
 // release ends the lease of a load that has failed or was abandoned. After a failure, the node may offer an old value.
 func (l load) release(ctx context.Context, lease *driver.LeaseAt, result outcome, stillLoading bool) outcome {
 	request := l.releaseRequest(lease, stillLoading)
 	if !result.isAbandoned {
-		l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", result.err)
-		request.Error, request.Tags = describe(result.err), l.options.tags
+		if result.kind != answerError || l.options.inBackground || lease.Verify { // Otherwise its caller gets it.
+			l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", result.err)
+		}
+		request.Error, request.ErrorKind, request.Tags = describe(result.err), result.kind, l.options.tags
 	}
-	if old := l.cluster.sendRelease(ctx, request).GetFallback(); old != nil && !result.isAbandoned {
+	if old := l.cluster.sendRelease(ctx, request).GetFallback(); old != nil && !result.isAbandoned && result.mayGetOld(old.Outcome) {
 		return outcomeOf(old.Outcome, old.Value)
 	}
 	return result
@@ -658,6 +700,8 @@ func (l load) callLoader(watched *watchedContext) (data []byte, err error) {
 	if hasEnded(watched.Context) {
 		return nil, context.DeadlineExceeded
 	}
+	l.frame.isRunning.Store(true)
+	defer l.frame.isRunning.Store(false)
 	return l.loader(ctx)
 }
 

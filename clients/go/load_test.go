@@ -2,8 +2,11 @@ package cacheservice_test
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
+	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -116,6 +119,7 @@ func TestRulesOfLoading(t *testing.T) {
 	}{
 		"quick failures":   {quick, quick, "error", counts{"loads": 10, "own error": 10}, 3 * quick},
 		"slow failures":    {slow, slow, "error", counts{"loads": 2, "own error": 2, "load failed": 8}, 2 * slow},
+		"slow answers":     {slow, slow, "answer", counts{"loads": 10, "own error": 10}, 4 * slow},
 		"hung loader":      {hung, quick, "a", counts{"loads": 2, "value": 9, "hung": 1}, 12 * slow},
 		"first value wins": {25 * slow, hung, "a", counts{"loads": 2, "value": 9, "hung": 1}, 27 * slow},
 		"unencodable":      {slow, slow, "\xff", counts{"loads": 10, "value": 10}, 4 * slow},
@@ -129,6 +133,9 @@ func TestRulesOfLoading(t *testing.T) {
 					began, ends := time.Now(), make(chan string)
 					for i := range 10 {
 						cache, own := f.cache, fmt.Errorf("of caller %d", i)
+						if c.result == "answer" {
+							own = fmt.Errorf("%v: %w", own, sql.ErrNoRows)
+						}
 						if i > 0 && setting == "two processes" {
 							cache = f.other
 						}
@@ -139,7 +146,7 @@ func TestRulesOfLoading(t *testing.T) {
 								if loads.Add(1) == 1 {
 									took = c.first
 								}
-								return after(took, c.result, map[string]error{"error": own}[c.result])(ctx)
+								return after(took, c.result, map[string]error{"error": own, "answer": own}[c.result])(ctx)
 							})
 							switch {
 							case took == hung:
@@ -233,4 +240,102 @@ func TestStringsMayBeReusedAfterACancelledCall(t *testing.T) {
 		time.Sleep(time.Second)
 		f.equal(must(f.cache.GetMany(f.ctx, "user:1", "user:2")), map[string]string{"user:1": "of user 1"})
 	})
+}
+
+func TestPredicateDecidesUnlessItHasNoOpinionOrPanics(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		config := n.Config()
+		config.IsOutage = func(err error) (isOutage, ok bool) {
+			if err == sql.ErrTxDone {
+				panic("oops")
+			}
+			return err == os.ErrClosed, err == os.ErrClosed || err == sql.ErrConnDone
+		}
+		cache := newFixture(f.T, config).cache
+		for err, want := range map[error]error{os.ErrClosed: nil, os.ErrDeadlineExceeded: nil, sql.ErrConnDone: sql.ErrConnDone, sql.ErrTxDone: sql.ErrTxDone} {
+			must(cache.Set(f.ctx, f.key, "old", TTL(time.Second), Stale(time.Hour)))
+			time.Sleep(time.Minute)
+			f.is(errorOf(cache.GetOrLoad(f.ctx, f.key, returning("", fmt.Errorf("wrapped: %w", err)), StaleIfError(time.Hour))), want)
+			f.equal(f.isMissing(), err == sql.ErrConnDone)
+		}
+	})
+}
+
+func TestAnswerIsNotReplacedWhenItIsLateOrTheNodeHangs(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		thaw := func() {}
+		for _, delay := range []func(){func() { time.Sleep(2 * time.Second) }, func() { thaw = n.freeze() }} {
+			must(f.cache.Set(f.ctx, f.key, "old", TTL(time.Second), Stale(time.Hour)))
+			time.Sleep(time.Minute)
+			f.is(errorOf(f.cache.GetOrLoad(f.within(time.Second), f.key, func(context.Context) (string, error) {
+				delay()
+				return "", sql.ErrNoRows
+			})), sql.ErrNoRows)
+			thaw()
+			time.Sleep(time.Minute)
+			f.equal(f.isMissing(), true)
+		}
+	})
+}
+
+// withPartner gives the fake two origins with one permit each.
+func (n *network) withPartner() {
+	member := &pb.Member{Address: n.Config().Addresses[0], Weight: 1, State: pb.MemberState_MEMBER_STATE_ALIVE, Phase: pb.MemberPhase_MEMBER_PHASE_SERVING}
+	origins := []*pb.OriginSettings{{MaxConcurrentLoads: 1}, {Name: "partner", Namespaces: []string{"partner"}, MaxConcurrentLoads: 1}}
+	n.topology.Store(&pb.Topology{Members: []*pb.Member{member}, VirtualNodes: 1, Origins: origins})
+}
+
+func TestNestedLoadOfANewClientNeedsAPermitUnlessARunningLoadHasItsOrigin(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.withPartner()
+		n.describeTakes.Store(int64(time.Second / 10))
+		cache := newFixture(f.T, n.config).cache
+		var needed []bool
+		var inner context.Context
+		var nest func(keys ...string) Loader[string]
+		nest = func(keys ...string) Loader[string] {
+			return func(ctx context.Context) (string, error) {
+				if needed, inner = append(needed, n.last.Load().GetGet().GetLease().GetNeedsPermit()), ctx; len(keys) == 0 {
+					return "a", nil
+				}
+				return cache.GetOrLoad(ctx, keys[0], nest(keys[1:]...))
+			}
+		}
+		must(cache.GetOrLoad(f.ctx, "page:1", nest("partner:1", "user:1", "partner:2")))
+		must(cache.GetOrLoad(context.WithoutCancel(inner), "user:2", nest()))
+		f.equal(needed, []bool{false, true, false, false, true})
+	})
+}
+
+func TestNestedLoadDoesNotPassALimitForLackOfPatience(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.withPartner()
+		cache := newFixture(f.T, n.config).cache
+		for _, overdue := range []time.Duration{0, 10} { // The second load is overdue after 20 seconds.
+			time.Sleep(overdue * time.Second)
+			f.other.GetOrLoad(f.cancelledSoon(), "partner:1", after(time.Second*25, "other's", nil), InBackground())
+		}
+		f.equal(must(cache.GetOrLoad(f.ctx, f.key, func(ctx context.Context) (string, error) {
+			return cache.GetOrLoad(ctx, "partner:1", f.never)
+		})), "other's")
+	})
+}
+
+func TestLoaderThatWasToldToStopRenewsItsPermitUntilItEndsOrIsOverdue(t *testing.T) {
+	for took, want := range map[time.Duration]int{3100 * time.Millisecond: 5, time.Hour: 14} {
+		simulate(t, func(f fixture, n *network) {
+			f.cache.GetOrLoad(f.cancelledSoon(), f.key, func(ctx context.Context) (string, error) {
+				<-ctx.Done()
+				return deaf(took, "")(ctx)
+			})
+			time.Sleep(time.Minute)
+			var permits []uint32
+			for _, o := range n.sent() {
+				if o.GetRenew() != nil || o.GetRelease().GetStillLoading() {
+					permits = append(permits, o.GetRenew().GetPermitMs()+o.GetRelease().GetPermitMs())
+				}
+			}
+			f.equal(permits, slices.Repeat([]uint32{2_500}, 1+want)) // After 0.25, 0.5, 1, 1.75, 2.5 seconds and so on.
+		})
+	}
 }

@@ -50,6 +50,17 @@ func (v *view) hasLimit() bool {
 	return slices.ContainsFunc(v.origins, func(o *pb.OriginSettings) bool { return o.MaxConcurrentLoads > 0 })
 }
 
+// needsPermit reports whether a nested load of the key has another origin than all running loads around it.
+func (v *view) needsPermit(key string, outer *frame) bool {
+	own := v.originOf(namespaceOf(key))
+	for ; outer != nil; outer = outer.outer {
+		if outer.isRunning.Load() && v.originOf(namespaceOf(outer.key)) == own {
+			return false
+		}
+	}
+	return own != nil
+}
+
 // originOf returns nil until a node has responded.
 func (v *view) originOf(namespace string) *pb.OriginSettings {
 	if len(v.origins) == 0 {

@@ -58,6 +58,7 @@ type loads struct {
 type lease struct {
 	token                   string
 	number                  uint64
+	version                 uint64 // Of the key's entry when it was granted.
 	began, expires, overdue time.Time
 	isVoid                  bool      // The key was deleted.
 	invalidations           []matcher // Since it was granted. The value's tags are known only when it is stored.
@@ -145,12 +146,12 @@ func (s *store) get(r *driver.GetRequest) *driver.GetResponse {
 	switch {
 	case r.Lease == nil:
 	case found.Outcome == pb.GetOutcome_GET_OUTCOME_STALE:
-		l.grant(found)
+		l.grant(found, s.entries[r.Key])
 	case found.Outcome != pb.GetOutcome_GET_OUTCOME_MISS:
 	case r.Ticket != 0 && r.Ticket < l.decided:
 		return l.decision
 	default:
-		l.grant(found)
+		l.grant(found, s.entries[r.Key])
 		found.Ticket = cmp.Or(r.Ticket, l.latest)
 	}
 	return found
@@ -181,15 +182,16 @@ func (s *store) loadsOf(key string) *loads {
 	return s.loads[key]
 }
 
-// grant adds a lease to the response, unless its caller has to wait.
-func (l *loads) grant(found *driver.GetResponse) {
+// grant adds a lease to the response, unless its caller has to wait. The key's entry may be nil.
+func (l *loads) grant(found *driver.GetResponse, old *entry) {
 	now := time.Now()
 	running := slices.DeleteFunc(slices.Clone(l.leases), func(each *lease) bool { return now.After(each.expires) })
 	if n := len(running); n == 0 || n == 1 && running[0].isVoid || !now.Before(running[n-1].overdue) {
 		l.latest++
 		found.LeaseToken, found.LeaseMs = []byte(rand.Text()), uint32(leaseTTL.Milliseconds())
 		l.leases = append(l.leases, &lease{
-			token: string(found.LeaseToken), number: l.latest, began: now, expires: now.Add(leaseTTL), overdue: now.Add(leaseTTL << n),
+			token: string(found.LeaseToken), number: l.latest, version: old.read(true).Version,
+			began: now, expires: now.Add(leaseTTL), overdue: now.Add(leaseTTL << n),
 		})
 	}
 }
@@ -219,10 +221,15 @@ func (l *loads) wake() {
 
 func (s *store) release(r *driver.ReleaseLeaseRequest) *driver.KeyResult_Release {
 	response, l := &driver.ReleaseLeaseResponse{}, s.loadsOf(r.Key)
-	if found := s.entries[r.Key].read(r.Error != ""); found.Version != 0 {
+	e, held, isAnswer := s.entries[r.Key], l.held(r.LeaseToken), r.ErrorKind == pb.ErrorKind_ERROR_KIND_ANSWER
+	switch found := e.read(r.Error != ""); {
+	case isAnswer && held != nil && e != nil && e.version == held.version:
+		e.StaleSeconds, e.StaleIfErrorSeconds = 0, 0
+	case isAnswer, r.ErrorKind == pb.ErrorKind_ERROR_KIND_OTHER && found.Outcome == pb.GetOutcome_GET_OUTCOME_STALE:
+	case found.Version != 0:
 		response.Fallback = found
 	}
-	if held := l.held(r.LeaseToken); held != nil {
+	if held != nil {
 		decision := &driver.GetResponse{Outcome: pb.GetOutcome_GET_OUTCOME_MISS}
 		switch {
 		case r.TooLarge || r.NotCacheable != "":
@@ -232,7 +239,7 @@ func (s *store) release(r *driver.ReleaseLeaseRequest) *driver.KeyResult_Release
 		case response.Fallback != nil: // It is for all who are waiting.
 			l.latest++
 			held.number, decision = l.latest, response.Fallback
-		case time.Since(held.began) < slowFailure:
+		case isAnswer, time.Since(held.began) < slowFailure:
 			l.slowFailures, decision.AwaitedLoad = 0, driver.AwaitedLoad_AWAITED_LOAD_FAILED
 		case l.slowFailures == 0:
 			l.slowFailures, decision = 1, nil

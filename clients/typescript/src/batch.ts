@@ -39,7 +39,11 @@ export class Batch {
    */
   static group(calls: Call[], now: number): Batch[] {
     const names = calls.map(
-      (call) => call.request.kind + (call.inLoader ? " in a loader" : "") + (call.error ? " again" : ""),
+      ({ request, inLoader, needsPermit, error }) =>
+        request.kind +
+        (inLoader ? " in a loader" : "") +
+        (needsPermit ? " for a permit" : "") +
+        (error ? " again" : ""),
     );
     if (calls.length && names.every((name) => name === names[0])) return [new Batch(calls, now)];
     const groups: { name: string; calls: Call[] }[] = [];
@@ -84,8 +88,9 @@ export class Batch {
     const request = driver.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces.keys()] });
     if ([...traces.values()].some(Boolean)) request.tracestates = [...traces.values()];
     if (kind === "get" || kind === "lease") {
-      const lease = kind === "lease" ? driver.LeaseOptions.create({ shortFirst: true, verifies: true }) : undefined;
-      const { inLoader } = calls[0];
+      const { inLoader, needsPermit } = calls[0];
+      const lease =
+        kind === "lease" ? driver.LeaseOptions.create({ shortFirst: true, verifies: true, needsPermit }) : undefined;
       if (kind === "get" && !inLoader) keys = this.#shareRows(keys);
       request.get = { keys, lease, inLoader, valuesOnly: true, readPreference: pb.ReadPreference.UNSPECIFIED };
       return request;

@@ -27,6 +27,7 @@ export interface LeasedRead {
   /** Whether there is a value or a cached absence to return. */
   found: boolean;
   data?: Buffer;
+  isStale?: boolean;
   lease?: Lease;
   failure?: driver.LoadFailure;
   ticket?: bigint;
@@ -51,7 +52,7 @@ export type Invoke<T> = (
 ) => grpc.ClientUnaryCall | void;
 
 export type Request =
-  | { kind: "get" | "lease"; inLoader?: boolean }
+  | { kind: "get" | "lease"; inLoader?: boolean; needsPermit?: boolean }
   | { kind: "set"; value: Buffer; ttlMs: number; staleMs: number }
   | { kind: "operation"; operation: driver.KeyOperation }
   /** Invalidations with the same `name` remove the same entries. */
@@ -116,6 +117,10 @@ export class Call {
     return "inLoader" in this.request && this.request.inLoader === true;
   }
 
+  get needsPermit(): boolean {
+    return "needsPermit" in this.request && this.request.needsPermit === true;
+  }
+
   /** Whether only a successful retry can tell the caller the outcome. */
   get isInDoubt(): boolean {
     return this.maybeExecuted && this.effect === Effect.Once;
@@ -140,5 +145,9 @@ export function hasValue(outcome: pb.GetOutcome): boolean {
 
 export function leasedRead(outcome: pb.GetOutcome, value: Buffer): LeasedRead {
   const data = hasValue(outcome) ? value : undefined;
-  return { found: data !== undefined || outcome === pb.GetOutcome.ABSENT, data };
+  return {
+    found: data !== undefined || outcome === pb.GetOutcome.ABSENT,
+    data,
+    isStale: outcome === pb.GetOutcome.STALE,
+  };
 }

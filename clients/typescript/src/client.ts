@@ -119,6 +119,10 @@ export class Cache<T = unknown> {
    *
    * A {@link Loader} that is cut short must throw, because a fallback may be cached.
    *
+   * If the loader throws, an old value replaces an outage, such as a timeout, a lost connection or HTTP 503. It never
+   * replaces the application's answer, such as "no rows" or HTTP 403. Any other error gets a stale value only if the
+   * call has `staleIfErrorMs`. The client's option `isOutage` overrides this.
+   *
    * Rejects with its own loader's error, with a LoadFailedError after two slow failures of others, or after `waitMs`
    * with a DeadlineExceededError, or an OriginBusyError if its load is held back.
    * A value that cannot be cached is returned, and reported to `onError`.
@@ -407,7 +411,7 @@ export class Client extends Cache implements AsyncDisposable {
     const closed = new AbortController();
     const tracer = (options.tracerProvider ?? trace).getTracer("cacheservice");
     const router = new Router(settings);
-    const loads = new Loads(router, closed.signal, settings.onError);
+    const loads = new Loads(router, closed.signal, settings.onError, options.isOutage);
     super({ router, loads, tracer, settings, closed: closed.signal }, json());
     this.#closed = closed;
   }
@@ -439,7 +443,7 @@ export class Client extends Cache implements AsyncDisposable {
 }
 
 function settingsOf(targets: string | readonly string[], options: ClientOptions): RouterSettings & ValueSettings {
-  const { tls, token, compressAbove } = options;
+  const { tls, token, compressAbove, isOutage } = options;
   const listed = typeof targets === "string" ? targets.split(",") : Array.isArray(targets) ? targets : [];
   const addresses = listed.map((each) => `${each}`.trim());
   if (!addresses.length || !addresses.every((address) => /^(dns:\/\/\/)?[^\s/]+:\d+$|^unix:./.test(address))) {
@@ -449,6 +453,9 @@ function settingsOf(targets: string | readonly string[], options: ClientOptions)
   if (tls !== undefined) check.options(tls, FIELDS.tls);
   const { onError = throttledWarnings() } = options;
   if (typeof onError !== "function") throw check.invalid("onError", "a function", typeof onError);
+  if (isOutage !== undefined && typeof isOutage !== "function") {
+    throw check.invalid("isOutage", "a function", typeof isOutage);
+  }
   const pem = (text?: string | Buffer) => (text === undefined ? null : Buffer.from(text));
   return {
     targets: addresses,

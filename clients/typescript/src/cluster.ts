@@ -56,6 +56,7 @@ export class Cluster {
   #members = new Set<string>();
   #topology?: Topology;
   #refreshedAt = -Infinity;
+  #described?: Promise<void>;
   /** Runs under max_concurrent_loads, even without calls: once an outage has begun, it is too late to ask. */
   #shareTimer?: NodeJS.Timeout;
   /** The latest topology if it lacks a majority, whether it is applied or waits for a search. */
@@ -90,6 +91,11 @@ export class Cluster {
   /** The last one that a node has sent. */
   get topology(): Topology | undefined {
     return this.#topology;
+  }
+
+  /** Resolves when the first request for the topology has ended, if one was made. A lease may arrive before that. */
+  get described(): Promise<void> | undefined {
+    return this.#described;
   }
 
   /** Returns the key's primary if it is healthy, or else the best open connection: any node forwards any key. */
@@ -136,7 +142,10 @@ export class Cluster {
     if (now < this.#refreshedAt + (isCurrent ? longest : MIN_REFRESH_MS)) return;
     this.#refreshedAt = now;
     const options = { deadline: Date.now() + this.settings.timeoutMs };
+    let onEnd: (() => void) | undefined;
+    this.#described ??= new Promise((resolve) => (onEnd = resolve));
     this.stub(ClusterServiceClient, connection.stub).describe({}, new grpc.Metadata(), options, (_, response) => {
+      onEnd?.();
       if (response?.topology && this.#trusts(connection, response.topology)) this.#offer(response.topology);
     });
   }

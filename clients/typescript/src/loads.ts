@@ -7,6 +7,7 @@ import { inspect } from "node:util";
 import { abortable, backoff, onAbort, sleep, watcher, within } from "./abort.js";
 import { Effect, hasValue, leasedRead, type Lease, type LeasedRead, type Scope } from "./call.js";
 import { invalid } from "./checks.js";
+import { kindOf, type Predicate } from "./error-kind.js";
 import {
   DeadlineExceededError,
   FailedPreconditionError,
@@ -17,7 +18,7 @@ import {
 } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
-import { OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS } from "./origin.js";
+import { originOf, OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS } from "./origin.js";
 import type { Router } from "./router.js";
 import { isOutage, isTooLarge } from "./status.js";
 import type { Values } from "./values.js";
@@ -33,6 +34,9 @@ const MAX_NESTED_WAIT_MS = 10_000;
 const MAX_LOADS_FOR_REFRESH = 1000;
 /** A quarter of a short lease. Faster loads send no renewal. */
 const FIRST_RENEWAL_MS = 250;
+const MAX_RENEWAL_PAUSE_MS = 750;
+/** For which a node keeps a load's permit after a renewal, so that a process that ends loses it. */
+const PERMIT_MS = 2500;
 const MAX_ERROR_BYTES = 1024;
 /** The result of a caller that has got no place in an outage. */
 const HELD_BACK = Symbol();
@@ -76,6 +80,10 @@ export interface Job<T> {
   heldBackMs: number;
   background: boolean;
   inLoader: boolean;
+  /** Whether it is in a loader, but no load around it has a permit at its origin. */
+  needsPermit?: boolean;
+  /** Whether it is in a loader, and loads for itself once its wait for another load is over. */
+  isImpatient?: boolean;
   /** By `performance.now()`, like all times here. */
   began: number;
   /** How long its loader has waited for other loads, and until when. */
@@ -94,6 +102,8 @@ export interface Job<T> {
   nested?: Set<Job<unknown>>;
   /** The loader's result, from before it is stored. */
   loaded?: Loaded;
+  /** The loader's error, from before it is reported to the node. */
+  failure?: Failure;
   /** The cached entry, if the load only verifies it. No other caller shares such a load. */
   verified?: { data?: Buffer };
 }
@@ -107,6 +117,11 @@ interface Loaded {
   unencodable?: { value: unknown; cause: unknown };
 }
 
+interface Failure {
+  error: unknown;
+  kind: pb.ErrorKind;
+}
+
 /** A load that other callers can wait for. Without a lease, it may get further loaders; the first to end counts. */
 class Flight {
   readonly began = performance.now();
@@ -116,7 +131,7 @@ class Flight {
   callers = 0;
   /** Without a lease it stores nothing, so this aborts when the last of them has gone. */
   readonly unwanted?: AbortController;
-  end!: (outcome: { shared?: Loaded; error?: string; isAbandoned?: boolean }) => void;
+  end!: (outcome: { shared?: Loaded; error?: string; isAnswer?: boolean; isAbandoned?: boolean }) => void;
   readonly ended = new Promise<Parameters<Flight["end"]>[0]>((resolve) => (this.end = resolve));
 
   constructor(readonly hasLease: boolean) {
@@ -168,6 +183,7 @@ export class Loads {
     private readonly router: Router,
     private readonly closed: AbortSignal,
     private readonly onError: (error: CacheError) => void,
+    private readonly predicate?: Predicate,
   ) {
     router.onWrite = this.#forget;
   }
@@ -176,18 +192,29 @@ export class Loads {
     if (job.inLoader && enclosingJobs().some((each) => each.key === job.key && calling.get(each) === this)) {
       throw new FailedPreconditionError("a loader reads the key that it is loading", { reason: "RECURSIVE_LOAD" });
     }
+    const { cluster } = this.router;
     try {
+      if (job.inLoader && !cluster.topology && cluster.described) await abortable(cluster.described, job.scope.signal);
       for (let round = 1, askedAt = job.began; ; round++, askedAt = performance.now()) {
+        if (job.inLoader) this.#planWait(job);
         const result = await this.#try(job);
         if (result !== HELD_BACK) return result;
         if (isRefused(job, askedAt)) return await this.#stopWaiting(job);
         const pauseMs = Math.max(0, Math.min(backoff(round, MAX_POLL_MS), waitLeft(job)));
-        await abortable(sleep(pauseMs, this.closed), job.scope.signal);
+        await asWait(abortable(sleep(pauseMs, this.closed), job.scope.signal));
         if (waitLeft(job) <= 0) return await this.#stopWaiting(job);
       }
     } catch (error) {
       throw explained(job, error);
     }
+  }
+
+  /** Decides by the latest topology whether a nested load needs a permit, and so how long it waits. */
+  #planWait(job: Job<unknown>): void {
+    const { topology } = this.router.cluster;
+    const own = originOf(job.key, topology);
+    job.needsPermit = own !== undefined && enclosingJobs().every((each) => originOf(each.key, topology) !== own);
+    job.isImpatient = !(job.needsPermit && own?.maxConcurrentLoads); // Or else it would pass the limit.
   }
 
   async #try<T>(job: Job<T>): Promise<T | undefined | typeof HELD_BACK> {
@@ -200,7 +227,7 @@ export class Loads {
       const value = values.tryDecode(read.data);
       if (read.found && (value !== undefined || !read.data)) {
         if (lease?.verify) job.verified = read;
-        return lease ? this.#refresh(job, lease, value) : value;
+        return lease ? this.#refresh(job, lease, value, read.isStale) : value;
       }
       if (lease) return this.#lead(job, lease, this.#addFlight(key, true));
       if (read.found) {
@@ -232,8 +259,8 @@ export class Loads {
     else for (const loading of this.#latest.keys()) if (loading.startsWith(key)) this.#latest.delete(loading);
   };
 
-  #read({ key, scope, inLoader }: Job<unknown>): Promise<LeasedRead | undefined> {
-    const read = this.router.submit<LeasedRead>(key, { kind: "lease", inLoader }, Effect.None, scope);
+  #read({ key, scope, inLoader, needsPermit }: Job<unknown>): Promise<LeasedRead | undefined> {
+    const read = this.router.submit<LeasedRead>(key, { kind: "lease", inLoader, needsPermit }, Effect.None, scope);
     return read.catch(this.#bypass);
   }
 
@@ -261,7 +288,7 @@ export class Loads {
       const asOf = job.inLoader ? flight.began : (shared?.storedAt ?? flight.began);
       if (shared && job.began < asOf) return { found: true, data: shared.data };
     }
-    const name = `${ticket} ${job.inLoader} ${job.key}`;
+    const name = `${ticket} ${job.inLoader} ${job.needsPermit} ${job.key}`;
     const joined = this.#polls.get(name);
     const poll = joined ?? this.#poll(job, ticket, round).finally(() => this.#polls.delete(name));
     this.#polls.set(name, poll);
@@ -283,8 +310,8 @@ export class Loads {
 
   /** Continues a wait. A long poll is a unary call, because a batch would wait for all its keys. */
   async #ask(job: Job<unknown>, ticket: bigint | undefined, isLong: boolean): Promise<LeasedRead | undefined> {
-    const [{ key, inLoader }, scope] = [job, { trace: job.scope.trace }];
-    const get = driver.GetRequest.create({ key, ticket, inLoader, lease: { shortFirst: true } });
+    const [{ key, inLoader, needsPermit }, scope] = [job, { trace: job.scope.trace }];
+    const get = driver.GetRequest.create({ key, ticket, inLoader, lease: { shortFirst: true, needsPermit } });
     const inBatch = () => this.router.operation(key, { get }, Effect.None, scope).then((result) => result.get);
     // An attempt gets half of the call's time, and a node may hold it for half of that.
     const asked = isLong
@@ -332,7 +359,7 @@ export class Loads {
     isInOutage: boolean,
     join: (flight: Flight) => Flight,
   ): Promise<T | undefined | typeof HELD_BACK> {
-    const admit = () => !isInOutage || job.inLoader || this.#takePlace(job);
+    const admit = () => !isInOutage || (job.inLoader && !job.needsPermit) || this.#takePlace(job);
     for (let awaited = isInOutage ? 0 : 1, slowFailures = 0; awaited < 2;) {
       const [flight, now] = [this.#latest.get(job.key), performance.now()];
       if (!flight || (flight.began <= job.began && (flight.hasLease || !isInOutage))) {
@@ -348,6 +375,7 @@ export class Loads {
       if (waitLeft(job) <= 0) return this.#stopWaiting(job);
       const outcome = await asWait(waitFor(job, flight.ended, isOverdue ? MAX_POLL_MS : flight.overdueAt - now));
       if (!outcome || outcome.isAbandoned) continue;
+      if (outcome.isAnswer) break; // Each caller gets its own.
       const { shared, error } = outcome;
       const value = job.values.tryDecode(shared?.data);
       if (shared && (value !== undefined || !shared.data)) return value;
@@ -368,7 +396,7 @@ export class Loads {
 
   #stopWaiting<T>(job: Job<T>): Promise<T | undefined> {
     if (job.heldBack) throw loadFailed(job.heldBack);
-    if (!job.inLoader || job.waitMs < MAX_NESTED_WAIT_MS) {
+    if (!job.isImpatient || job.waitMs < MAX_NESTED_WAIT_MS) {
       throw new DeadlineExceededError(`no value was loaded within waitMs, ${job.waitMs}`);
     }
     return this.#lead(job);
@@ -378,15 +406,19 @@ export class Loads {
     try {
       const { get } = await this.router.operation(key, { get: driver.GetRequest.create({ key }) }, Effect.None, scope);
       if (!get || !hasValue(get.outcome) || values.tryDecode(get.value) !== undefined) return;
-      const request = driver.DeleteRequest.create({ key, ifVersion: get.version, cause: driver.DeleteCause.UNDECODABLE });
+      const request = driver.DeleteRequest.create({
+        key,
+        ifVersion: get.version,
+        cause: driver.DeleteCause.UNDECODABLE,
+      });
       await this.router.operation(key, { delete: request }, Effect.Once, scope);
     } catch (error) {
       if (!isOutage(error)) throw error;
     }
   }
 
-  /** Refreshes or verifies the cached value. Returns it, unless this caller gets a better one in time. */
-  async #refresh<T>(job: Job<T>, lease: Lease, cached: T | undefined): Promise<T | undefined> {
+  /** Refreshes or verifies the cached value. Returns it, unless a better one comes in time or `mayGetOld` forbids it. */
+  async #refresh<T>(job: Job<T>, lease: Lease, cached: T | undefined, isStale?: boolean): Promise<T | undefined> {
     const report = (cause: unknown) => this.#report(`a ${job.verified ? "verification" : "refresh"} failed`, cause);
     if (job.background) {
       if (this.#running.size < MAX_LOADS_FOR_REFRESH) this.#start(job, lease).catch(report);
@@ -397,8 +429,10 @@ export class Loads {
       return await this.#lead(job, lease, job.verified ? undefined : this.#addFlight(job.key, true));
     } catch (cause) {
       const { signal } = job.scope;
-      if (!signal?.aborted || hasTimedOut(job)) report(cause);
-      else if (!job.verified) throw signal.reason;
+      const isCancelled = signal?.aborted && !hasTimedOut(job);
+      if (isCancelled && !job.verified) throw signal.reason;
+      if (job.failure && !job.verified && !mayGetOld(job.failure, isStale)) throw job.failure.error;
+      if (!isCancelled) report(cause);
       return cached;
     }
   }
@@ -415,16 +449,18 @@ export class Loads {
     const { key } = job;
     if (!job.background) job.unwanted = job.scope.signal;
     else if (!lease) job.unwanted = flight?.unwanted?.signal ?? job.scope.signal;
-    const stopRenewing = lease && this.#keepRenewing(key, lease);
-    const load = this.#load(job, lease).finally(() => {
-      stopRenewing?.();
+    const load: Promise<Loaded> = this.#load(job, lease).finally(() => {
       this.#running.delete(load);
       if (this.#latest.get(key) === flight) this.#latest.delete(key);
     });
     this.#running.add(load);
+    if (lease) this.#keepRenewing(job, lease, load);
     load.then(
       (loaded) => flight?.end(loaded.unencodable ? {} : { shared: loaded }),
-      (error) => flight?.end({ error: describe(error), isAbandoned: this.#isAbandoned(job) }),
+      (error) => {
+        const isAnswer = job.failure?.kind === pb.ErrorKind.ANSWER;
+        flight?.end({ error: describe(error), isAnswer, isAbandoned: this.#isAbandoned(job) });
+      },
     );
     return load;
   }
@@ -434,20 +470,31 @@ export class Loads {
     return this.closed.aborted || unwanted?.aborted === true;
   }
 
-  /** The pauses double, so a short lease survives the loss of the first renewal. Returns a function that stops. */
-  #keepRenewing(key: string, { token: leaseToken, leaseMs }: Lease): () => void {
+  /**
+   * Renews the lease and the permit until the load has ended. A loader that goes on after that has no lease, but keeps
+   * its permit until it is overdue. No renewal waits for another, so a short lease survives the loss of the first.
+   */
+  #keepRenewing(job: Job<unknown>, { token: leaseToken, leaseMs }: Lease, load: Promise<unknown>): void {
+    const [{ key }, began] = [job, performance.now()];
     let timer: NodeJS.Timeout;
-    const schedule = (ageMs: number) => {
-      const pauseMs = Math.min(ageMs || FIRST_RENEWAL_MS, leaseMs / 3);
-      timer = setTimeout(() => {
-        schedule(ageMs + pauseMs);
-        this.router
-          .operation(key, { renew: { key, leaseToken } }, Effect.None)
-          .catch((cause) => this.#report("a lease was not renewed", cause));
-      }, pauseMs);
+    const schedule = (pauseMs: number) => {
+      timer = setTimeout(renew, Math.min(pauseMs, MAX_RENEWAL_PAUSE_MS, leaseMs / 3)).unref();
     };
-    schedule(0);
-    return () => clearTimeout(timer);
+    const renew = () => {
+      const ageMs = performance.now() - began;
+      if (this.closed.aborted || (hasEnded && ageMs >= leaseMs)) return;
+      schedule(ageMs);
+      this.router
+        .operation(key, { renew: { key, leaseToken, permitMs: PERMIT_MS } }, Effect.None)
+        .catch((cause) => this.#report("a lease was not renewed", cause));
+    };
+    let hasEnded = false;
+    schedule(FIRST_RENEWAL_MS);
+    void Promise.allSettled([load]).then(async () => {
+      hasEnded = true;
+      await job.loading;
+      clearTimeout(timer);
+    });
   }
 
   async #load<T>(job: Job<T>, lease: Lease | undefined): Promise<Loaded> {
@@ -551,12 +598,18 @@ export class Loads {
   /** Ends a failed load. Returns a stale entry if the node offers one, and otherwise throws the loader's error. */
   async #release(job: Job<unknown>, lease: Lease | undefined, error: unknown): Promise<Loaded> {
     const { scope, values, verified } = job;
-    if (lease && this.#isAbandoned(job)) void this.#sendRelease(job, lease);
-    else if (lease) {
-      const response = await this.#sendRelease(job, lease, { error: describe(error), tags: job.entry.tags });
+    const failure = (job.failure = this.#failureOf(job, error));
+    if (lease && !failure) void this.#sendRelease(job, lease);
+    else if (lease && failure) {
+      const report = { error: describe(error), errorKind: failure.kind, tags: job.entry.tags };
+      const response = await this.#sendRelease(job, lease, report);
       const fallback = verified ? undefined : response?.fallback;
       const read = fallback && leasedRead(fallback.outcome, fallback.value);
-      if (read?.found && (!read.data || values.tryDecode(read.data) !== undefined)) {
+      if (
+        read?.found &&
+        mayGetOld(failure, read.isStale) &&
+        (!read.data || values.tryDecode(read.data) !== undefined)
+      ) {
         this.#report("serving a stale value, because its loader failed", error);
         return read;
       }
@@ -567,11 +620,30 @@ export class Loads {
     throw error;
   }
 
+  /** Returns undefined if the loader may have failed only because its caller is gone. */
+  #failureOf(job: Job<unknown>, error: unknown): Failure | undefined {
+    const isAbandoned = this.#isAbandoned(job);
+    if (isAbandoned && (this.closed.aborted || error === job.unwanted?.reason)) return undefined;
+    let kind = pb.ErrorKind.OTHER;
+    try {
+      kind = kindOf(error, this.predicate);
+      if (kind === pb.ErrorKind.OTHER && job.entry.staleIfErrorSeconds) kind = pb.ErrorKind.OUTAGE;
+    } catch (cause) {
+      this.#report("isOutage has failed", cause); // It may have been an answer, so even staleIfErrorMs does not apply.
+    }
+    return isAbandoned && kind !== pb.ErrorKind.ANSWER ? undefined : { error, kind };
+  }
+
   /** Releases a lease. If its loader is still running, it does so again later, which frees its place on the node. */
-  async #sendRelease({ key, loading, waited }: Job<unknown>, lease: Lease, failure?: Partial<driver.ReleaseLeaseRequest>) {
+  async #sendRelease(
+    { key, loading, waited }: Job<unknown>,
+    lease: Lease,
+    failure?: Partial<driver.ReleaseLeaseRequest>,
+  ) {
     const stillLoading = loading && !this.closed.aborted; // A closed client could not report the loader's end.
     const waitedMs = Math.floor(waited?.ms ?? 0);
-    const release = driver.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, waitedMs, stillLoading, ...failure });
+    const kept = stillLoading && { stillLoading, permitMs: PERMIT_MS };
+    const release = driver.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, waitedMs, ...kept, ...failure });
     const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
     if (stillLoading) void loading.then(() => this.router.onUnwantedLease(key, lease.token, { waitedMs }));
     return result?.release;
@@ -597,8 +669,13 @@ function mustWait({ found, lease, awaited, failure }: LeasedRead): boolean {
   return !(found || lease || awaited) && (failure?.mayWait ?? true);
 }
 
-function waitLeft({ began, waitMs, inLoader }: Job<unknown>): number {
-  return began + (inLoader ? Math.min(waitMs, MAX_NESTED_WAIT_MS) : waitMs) - performance.now();
+/** Whether a cached value may replace the error. */
+function mayGetOld({ kind }: Failure, isStale: boolean | undefined): boolean {
+  return kind === pb.ErrorKind.OUTAGE || (kind === pb.ErrorKind.OTHER && !isStale);
+}
+
+function waitLeft({ began, waitMs, isImpatient }: Job<unknown>): number {
+  return began + (isImpatient ? Math.min(waitMs, MAX_NESTED_WAIT_MS) : waitMs) - performance.now();
 }
 
 /** Returns undefined after `maxMs`, or at the end of the job's wait. */
@@ -607,8 +684,8 @@ function waitFor<T>(job: Job<unknown>, promise: Promise<T>, maxMs = Infinity): P
 }
 
 /** Whether it was held back although it asked after its time. By then, a load that hung before has lost its place. */
-function isRefused({ heldBack, began, heldBackMs }: Job<unknown>, askedAt: number): boolean {
-  return heldBack !== undefined && askedAt >= began + heldBackMs;
+function isRefused({ heldBack, began, heldBackMs, inLoader }: Job<unknown>, askedAt: number): boolean {
+  return heldBack !== undefined && askedAt >= began + Math.min(heldBackMs, inLoader ? MAX_NESTED_WAIT_MS : Infinity);
 }
 
 /**

@@ -20,6 +20,12 @@ export interface ClientOptions {
    * By default, one error of each reason per minute becomes a process warning.
    */
   onError?: (error: CacheError) => void;
+  /**
+   * Overrides what a loader's error means. True makes it an outage, which may get an old value. False makes it the
+   * application's answer, which never does. With undefined, the client decides; if it does not know the error, it asks
+   * again about the cause. It must not be async.
+   */
+  isOutage?: (error: unknown) => boolean | undefined;
   /** The source of spans; by default OpenTelemetry's global provider. */
   tracerProvider?: TracerProvider;
   /** Overrides options of the grpc-js channels. */
@@ -82,7 +88,10 @@ export interface IncrementOptions extends CallOptions {
 }
 
 export interface LoadOptions extends WriteOptions {
-  /** How long after `ttlMs` the entry is returned if its loader fails. */
+  /**
+   * How long after `ttlMs` the entry is returned if its loader fails. Unlike the namespace's setting, it covers not only
+   * outages, but every error that is not the application's answer.
+   */
   staleIfErrorMs?: number;
   /** How long to remember that the origin has no value; by default the namespace's absent_ttl_seconds. */
   absentTtlMs?: number;
@@ -129,6 +138,7 @@ export const FIELDS = {
     "maxValueBytes",
     "maxPendingBytes",
     "onError",
+    "isOutage",
     "tracerProvider",
     "channelOptions",
   ),

@@ -2,8 +2,9 @@
 
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
+import { Metadata, status } from "@grpc/grpc-js";
 import { Attempt } from "../src/generated/cacheservice/v1/cache.js";
-import { CacheError, Client, protobuf, type Lock } from "../src/index.js";
+import { CacheError, Client, protobuf, type ClientOptions, type Lock } from "../src/index.js";
 
 type Message = Record<string, any>;
 
@@ -17,15 +18,37 @@ function write(message: Message): void {
   process.stdout.write(`${JSON.stringify(message, (_, value) => (typeof value === "bigint" ? `${value}` : value))}\n`);
 }
 
+/** Returns an error as Node.js or a library has it. */
+function errorOf(name: string, message: string): Error {
+  const [kind, detail] = name.split(":");
+  if (kind === "timeout") return new DOMException(message, "TimeoutError");
+  const fields: Message = {
+    connection: { code: "ECONNREFUSED", syscall: "connect" },
+    no_rows: { name: "PrismaClientKnownRequestError", code: "P2025" },
+    http: { status: Number(detail) },
+    grpc: { code: status[detail as keyof typeof status], details: message, metadata: new Metadata() },
+  };
+  return Object.assign(new Error(message), fields[kind]);
+}
+
+function predicate({ outage_text: outage, answer_text: answer }: Message): ClientOptions["isOutage"] {
+  if (!outage && !answer) return undefined;
+  return (error) =>
+    outage && `${error}`.includes(outage) ? true : answer && `${error}`.includes(answer) ? false : undefined;
+}
+
 async function load(id: number, signal: AbortSignal, recentlyChanged: boolean): Promise<unknown> {
   write({ id, event: "load", recently_changed: recentlyChanged });
   signal.addEventListener("abort", () => write({ id, event: "stop" }));
-  const { value, error, nested, read, unencodable } = await new Promise<Message>((resolve) => loaders.set(id, resolve));
+  const reply = await new Promise<Message>((resolve) => loaders.set(id, resolve));
+  const { value, error, nested, read, unencodable } = reply;
   loaders.delete(id);
-  if (error) throw new CacheError(error, { reason: "LOADER_ERROR" });
+  if (error) throw Object.assign(errorOf(reply.error_kind ?? "", error), { reason: "LOADER_ERROR" });
   if (unencodable) return new String("unencodable");
   if (read) return [(await execute({ op: read, key: nested, keys: [nested] }, signal)) ?? null];
-  return nested ? cache.getOrLoad(nested, () => value, { signal }) : value;
+  if (!nested) return value;
+  if (!reply.hold) return cache.getOrLoad(nested, () => value, { signal });
+  return cache.getOrLoad(nested, (stop, context) => load(reply.id, stop, context.recentlyChanged), { signal });
 }
 
 async function execute(request: Message, signal: AbortSignal): Promise<unknown> {
@@ -52,6 +75,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
         compressAbove: request.compress_above,
         tls: request.ca_file && { ca: readFileSync(request.ca_file) },
         token: request.token,
+        isOutage: predicate(request),
       });
       return null;
     case "close":

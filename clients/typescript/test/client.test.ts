@@ -22,7 +22,7 @@ import { Batch } from "../src/batch.js";
 import { Call, Effect } from "../src/call.js";
 import { Cluster } from "../src/cluster.js";
 import { DriverServiceClient, GetRequest } from "../src/generated/cacheservice/driver/v1/driver.js";
-import { ClusterServiceClient, Topology } from "../src/generated/cacheservice/v1/cluster.js";
+import { ClusterServiceClient, OriginSettings, Topology } from "../src/generated/cacheservice/v1/cluster.js";
 import { CollectionServiceClient, SetAddRequest } from "../src/generated/cacheservice/v1/collections.js";
 import {
   bytes,
@@ -180,10 +180,50 @@ test("a loaded value that is too large is returned, and reported", async () => {
 
 test("a refresh that misses the caller's timeout returns the cached value", async () => {
   const [cache, controller] = [connect({ onError() {} }), new AbortController()];
-  await cache.set(key, "old", { ttlMs: 1, staleMs: 3_600_000 });
-  while (!(await cache.getEntry(key))?.stale);
+  await makeStale(cache);
   const slow = () => new Promise(() => controller.abort(new DOMException("late", "TimeoutError")));
   expect(await cache.getOrLoad(key, slow, { signal: controller.signal })).toBe("old");
+});
+
+async function makeStale(cache: Client): Promise<void> {
+  await cache.set(key, "old", { ttlMs: 1, staleMs: 3_600_000 });
+  while (!(await cache.getEntry(key))?.stale);
+}
+
+const FORBIDDEN = Object.assign(new Error("forbidden"), { status: 403 });
+
+test.each([
+  ["throws", () => expect.unreachable()],
+  ["is async", () => Promise.reject(new Error("oops"))],
+])("a predicate that %s is reported, and no old value is served", async (_, isOutage) => {
+  const onError = vi.fn();
+  const cache = connect({ onError, isOutage: isOutage as never });
+  await makeStale(cache);
+  await expect(cache.getOrLoad(key, () => Promise.reject(FORBIDDEN), { staleIfErrorMs: 1 })).rejects.toBe(FORBIDDEN);
+  expect(onError.mock.calls).toMatchObject([[{ message: expect.stringContaining("isOutage has failed") }]]);
+  expect(await cache.getOrLoad(key, () => "new")).toBe("new");
+});
+
+test("an answer is not replaced if the caller's timeout ends while it is reported", async () => {
+  const controller = new AbortController();
+  const isOutage = () => void queueMicrotask(() => controller.abort(new DOMException("late", "TimeoutError")));
+  const cache = connect({ isOutage, onError() {} });
+  await makeStale(cache);
+  const call = cache.getOrLoad(key, () => Promise.reject(FORBIDDEN), { signal: controller.signal });
+  await expect(call).rejects.toBe(FORBIDDEN);
+});
+
+test("an answer ends the stale value even after its caller has left", async () => {
+  const [cache, controller] = [connect({ onError() {} }), new AbortController()];
+  await makeStale(cache);
+  let call;
+  const fail = await new Promise<(error: Error) => void>((started) => {
+    call = cache.getOrLoad(key, () => new Promise((_, reject) => started(reject)), { signal: controller.signal });
+  });
+  controller.abort("gone");
+  await expect(call).rejects.toBe("gone");
+  fail(FORBIDDEN);
+  while (await cache.get(key));
 });
 
 /** Each is called before a query, and what it returns afterwards. */
@@ -354,6 +394,33 @@ test("a loader that was told to stop does not queue behind its own place", async
     cache.getOrLoad("outer", outer, { signal: controller.signal }).catch(() => {});
   });
   expect(await nested).toBe(1);
+});
+
+test("a nested load of a new client waits for the topology, and asks for a permit at another origin", async () => {
+  const stubs = ClusterServiceClient.prototype as ClusterServiceClient;
+  const { describe } = stubs;
+  let onLoad: () => void;
+  const isLoading = new Promise<void>((resolve) => (onLoad = resolve));
+  vi.spyOn(stubs, "describe").mockImplementation(function (
+    this: ClusterServiceClient,
+    request,
+    headers,
+    options,
+    respond,
+  ) {
+    return describe.call(this, request, headers, options, (error, response) => {
+      response?.topology!.origins.push(OriginSettings.create({ name: "partner", namespaces: ["partner"] }));
+      void isLoading.then(() => setImmediate(respond, error, response));
+    });
+  });
+  const [cache, requests] = [connect(), vi.spyOn(Batch.prototype, "request")];
+  onTestFinished(() => void vi.restoreAllMocks());
+  await cache.getOrLoad(key, () => {
+    onLoad();
+    return Promise.all([`partner:${key}`, `other:${key}`].map((nested) => cache.getOrLoad(nested, () => 1)));
+  });
+  const reads = requests.mock.results.flatMap(({ value: { get } }) => (get ? [[get.keys, get.lease.needsPermit]] : []));
+  expect(Object.fromEntries(reads)).toEqual({ [`partner:${key}`]: true, [`other:${key}`]: false });
 });
 
 test("under a limit, an idle client keeps asking for its share", async () => {
@@ -543,7 +610,7 @@ test.each([
 ])("calls carry the whole members of their tracestate that fit: %s", async (_, state, sent) => {
   const sampler = {
     shouldSample: () => ({ decision: SamplingDecision.RECORD_AND_SAMPLED, traceState: { serialize: () => state } }),
-  } as Sampler;
+  } as unknown as Sampler;
   const cache = connect({ tracerProvider: new BasicTracerProvider({ sampler }) });
   const [requests, headers] = [vi.spyOn(Batch.prototype, "request"), vi.spyOn(Metadata.prototype, "set")];
   onTestFinished(() => void vi.restoreAllMocks());

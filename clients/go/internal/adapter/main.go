@@ -6,15 +6,24 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"database/sql"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"log"
+	"net"
+	"net/http"
 	"os"
+	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/code"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"cacheservice"
 	pb "cacheservice/v1"
@@ -29,13 +38,16 @@ type request struct {
 	Error                                  *string
 	To, Nested, Read                       string
 	Wait, Background, Message, Unencodable bool
-	Deaf                                   bool
+	Deaf, Hold                             bool
 
 	Delta         int64   `json:"delta,string"`
 	IfVersion     *uint64 `json:"if_version,string"`
 	IfAbsent      bool    `json:"if_absent"`
 	IfPresent     bool    `json:"if_present"`
 	CAFile        string  `json:"ca_file"`
+	ErrorKind     string  `json:"error_kind"`
+	OutageText    string  `json:"outage_text"`
+	AnswerText    string  `json:"answer_text"`
 	CompressAbove int     `json:"compress_above"`
 	Timeout       int     `json:"timeout_ms"`
 	LoadTimeout   int     `json:"wait_ms"`
@@ -48,7 +60,38 @@ type request struct {
 	Over          int     `json:"over_ms"`
 }
 
-type loaderError struct{ error }
+// loaderError wraps a real error of the kind that the runner has asked for.
+type loaderError struct {
+	text  string
+	cause error
+}
+
+func (e loaderError) Error() string { return e.text }
+func (e loaderError) Unwrap() error { return e.cause }
+
+// statusError is how an application reports an HTTP status, since net/http has no error for it.
+type statusError int
+
+func (e statusError) Error() string   { return http.StatusText(int(e)) }
+func (e statusError) StatusCode() int { return int(e) }
+
+func errorOf(kind string) error {
+	switch kind, detail, _ := strings.Cut(kind, ":"); kind {
+	case "timeout":
+		return context.DeadlineExceeded
+	case "connection":
+		_, err := net.Dial("tcp", "127.0.0.1:1")
+		return err
+	case "no_rows":
+		return sql.ErrNoRows
+	case "http":
+		number, _ := strconv.Atoi(detail)
+		return statusError(number)
+	case "grpc":
+		return status.Error(codes.Code(code.Code_value[detail]), detail)
+	}
+	return errors.New("a plain error")
+}
 
 // hiddenDeadline ends a wait, but does not make the client less patient with a slow node.
 type hiddenDeadline struct{ context.Context }
@@ -209,6 +252,12 @@ func (a *adapter) open(r request) error {
 	if r.Token != "" {
 		config.Token = func(context.Context) (string, error) { return r.Token, nil }
 	}
+	if r.OutageText != "" || r.AnswerText != "" {
+		config.IsOutage = func(err error) (isOutage, ok bool) {
+			has := func(text string) bool { return text != "" && strings.Contains(err.Error(), text) }
+			return has(r.OutageText), has(r.OutageText) || has(r.AnswerText)
+		}
+	}
 	client, err := cacheservice.New(config)
 	a.client.Store(client)
 	return err
@@ -237,9 +286,14 @@ func (a *adapter) load(ctx context.Context, cache cacheservice.Cache[json.RawMes
 		}
 		return json.Marshal([]any{found})
 	case r.Nested != "":
-		return cache.GetOrLoad(ctx, r.Nested, func(context.Context) (json.RawMessage, error) { return r.Value, nil })
+		return cache.GetOrLoad(ctx, r.Nested, func(ctx context.Context) (json.RawMessage, error) {
+			if r.Hold {
+				return a.load(ctx, cache, r.ID)
+			}
+			return r.Value, nil
+		})
 	case r.Error != nil:
-		return nil, loaderError{errors.New(*r.Error)}
+		return nil, loaderError{*r.Error, errorOf(r.ErrorKind)}
 	case r.Value == nil || string(r.Value) == "null":
 		return nil, cacheservice.ErrNotFound
 	default:

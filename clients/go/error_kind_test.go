@@ -1,0 +1,72 @@
+package cacheservice
+
+import (
+	"context"
+	"database/sql"
+	sqldriver "database/sql/driver"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/url"
+	"os"
+	"syscall"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "cacheservice/v1"
+)
+
+type withSQLState string
+
+func (e withSQLState) Error() string    { return "SQLSTATE " + string(e) }
+func (e withSQLState) SQLState() string { return string(e) }
+
+type withStatus struct {
+	error
+	code int
+}
+
+func (e withStatus) StatusCode() int { return e.code }
+func (e withStatus) Unwrap() error   { return e.error }
+
+type withField struct {
+	error
+	StatusCode int
+}
+
+type endless struct{ error }
+
+func (e endless) Unwrap() error { return e }
+
+func TestKindsOfErrors(t *testing.T) {
+	plain, timeout := errors.New("a bug"), context.DeadlineExceeded
+	for want, list := range map[pb.ErrorKind][]error{
+		outageError: {
+			timeout, os.ErrDeadlineExceeded, syscall.ECONNRESET, io.ErrUnexpectedEOF, sql.ErrConnDone, sqldriver.ErrBadConn,
+			&net.OpError{Err: os.NewSyscallError("connect", syscall.ECONNREFUSED)}, &net.DNSError{}, &url.Error{Err: io.EOF},
+			withSQLState("57014"), withSQLState("53300"), withSQLState("08006"), errors.New("invalid connection"),
+			withStatus{plain, 408}, withStatus{plain, 429}, withStatus{sql.ErrNoRows, 500}, withStatus{timeout, 0},
+			status.Error(codes.Unavailable, ""), status.Error(codes.ResourceExhausted, ""),
+			ErrOriginBusy, ErrLoadFailed, ErrUnavailable, ErrOverloaded, errors.Join(timeout, ErrOriginBusy),
+		},
+		answerError: {
+			sql.ErrNoRows, errors.New("record not found"), withSQLState("P0002"), withStatus{timeout, 404}, &withField{plain, 403},
+			status.Error(codes.NotFound, ""), status.Error(codes.PermissionDenied, ""), errors.Join(timeout, plain, sql.ErrNoRows),
+		},
+		otherError: {
+			plain, context.Canceled, io.EOF, os.ErrNotExist, syscall.EACCES, withSQLState("42501"), withStatus{plain, 302},
+			&net.DNSError{UnwrapErr: context.Canceled}, &net.OpError{Err: context.Canceled}, &url.Error{Err: plain},
+			status.Error(codes.Internal, ""), status.Error(codes.Canceled, ""), ErrPermissionDenied, ErrCacheMiss,
+			errors.Join(timeout, plain), KeyErrors{}, fmt.Errorf("only its text: %v", timeout), endless{plain},
+		},
+	} {
+		for _, err := range list {
+			if got := predicate(nil).kindOf(fmt.Errorf("wrapped: %w", err), maxWrapping); got != want {
+				t.Errorf("%#v is %v, want %v", err, got, want)
+			}
+		}
+	}
+}
