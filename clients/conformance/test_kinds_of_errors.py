@@ -35,7 +35,8 @@ OLD, ERROR = "the old value", "the loader's error"
 async def cluster() -> AsyncIterator[LocalCluster]:
     """The operator has set stale_if_error_seconds, as the guides recommend."""
     settings = ("lease_seconds", "retry_seconds", "slow_failure_seconds", "stale_if_error_seconds")
-    namespaces = {"slow": {"slow_failure_seconds": 0}, "verified": {"verify": 1}}
+    every_hit = {"verify": 1, "verify_loads_per_second": 1_000_000}
+    namespaces = {"slow": {"slow_failure_seconds": 0}, "verified": every_hit}
     async with LocalCluster(1, namespaces=namespaces, **dict.fromkeys(settings, 3_600)) as cluster:
         yield cluster
 
