@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -16,8 +16,8 @@ import pytest
 import pytest_asyncio
 
 from cacheservice import Client
-from cacheservice.driver.v1.driver_pb2 import ReleaseLeaseRequest, RenewLeasesRequest
-from cacheservice.frontends.grpc.cache import CacheServicer
+from cacheservice.driver.v1.driver_pb2 import ReleaseLeaseRequest
+from cacheservice.node.shard.leases import Leases
 from cacheservice.origin import AT_LIMIT
 from cacheservice.testing import LocalCluster, free_port
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling
@@ -48,16 +48,15 @@ def settings(adapters: list[Adapter]) -> dict[str, Any]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _noted_renewals() -> Iterator[None]:
-    renew: Callable[..., Awaitable[Any]] = CacheServicer.RenewLeases
+    """A renewal may come in RenewLeases or in a batch, so it is noted where both arrive."""
+    renew = Leases.renew
 
-    async def note(self: object, request: RenewLeasesRequest, *others: Any) -> Any:
-        response = await renew(self, request, *others)
-        for lease in request.leases:
-            _renewals[lease.key].append(lease.permit_ms)
-        return response
+    def note(self: Leases, key: str, token: bytes, lease_ms: int, permit_ms: int = 0) -> bool:
+        _renewals[key].append(permit_ms)
+        return renew(self, key, token, lease_ms, permit_ms)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(CacheServicer, "RenewLeases", note)
+        patch.setattr(Leases, "renew", note)
         yield
 
 
