@@ -136,7 +136,8 @@ class Origin:
     def queue_stands(self, now: float) -> bool:
         """Whether callers have had to wait for STANDING_SECONDS, and are at least as many as the places."""
         is_long = self._queue_length(now) >= self.share
-        return now < self._rests_until or (is_long and now >= self._queue_began + STANDING_SECONDS)
+        is_resting = self.share < 1 and now < self._rests_until
+        return is_resting or (is_long and now >= self._queue_began + STANDING_SECONDS)
 
     def leave_queue(self, key: str) -> int:
         """Removes the key's callers from the queue, and returns their number."""

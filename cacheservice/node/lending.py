@@ -30,6 +30,8 @@ T = TypeVar("T")
 
 OTHER_TERM_SECONDS = 0.01
 """Pause before a node is asked again that was in another term."""
+MAX_PAUSE_SECONDS = 8.0
+"""Longest pause before a silent member is called again. In a rolling update, older nodes stay silent."""
 
 
 class Lending:
@@ -56,9 +58,9 @@ class Lending:
         self._answered = asyncio.Event()
 
     def term_began(self, *, is_unbroken: bool) -> None:
-        is_lent = self._ownership.joined > 0 and len(self._ownership.configuration.members) > 1
+        borrows = self._ownership.joined > 0 and len(self._ownership.configuration.members) > 1
         self._ledgers = {}
-        self._origins.term_began(is_lent=is_lent, is_unbroken=is_unbroken)
+        self._origins.term_began(borrows=borrows, is_unbroken=is_unbroken)
         self._wake_reads()
 
     async def run(self) -> None:
@@ -83,16 +85,16 @@ class Lending:
         """
         until = min(until, self._shard.clock.now_ms() + self._timeout_ms)
         with suppress(TimeoutError):
-            while needed := reading.lacking_permits(self._shard, operations):
-                for origin, count in needed.items():
-                    origin.ask(count)
+            while needed := reading.loads_without_permits(self._shard, operations):
+                for origin, loads in needed.items():
+                    origin.ask(loads, 1)
                 try:
                     with WaitingFor(LOAD):
                         async with asyncio.timeout(until / 1_000 - self._now()):
                             await self._answered.wait()
                 finally:
-                    for origin, count in needed.items():
-                        origin.ask(-count)
+                    for origin, loads in needed.items():
+                        origin.ask(loads, -1)
 
     def _wake_reads(self) -> None:
         self._answered.set()
@@ -120,8 +122,7 @@ class Lending:
             send = partial(self._transport.borrow, lender, name, report, term=term)
             loan = await self._call(send, term) if lender else None
         if term == self._ownership.term:
-            origin.answered(loan, self._now(), self._now() + self._silence_seconds)
-            self._wake_reads()
+            self._take(origin, loan)
         await asyncio.sleep(0)  # The reads take their permits before the next report gives those back.
 
     def accept(self, name: str, loan: Loan, term: int) -> Report | None:
@@ -129,9 +130,12 @@ class Lending:
         origin = self._limited(name)
         if not self._is_in(term):
             return None
+        self._take(origin, loan)
+        return origin.report(self._now())
+
+    def _take(self, origin: NodeOrigin, loan: Loan | None) -> None:
         origin.answered(loan, self._now(), self._now() + self._silence_seconds)
         self._wake_reads()
-        return origin.report(self._now())
 
     # As the lender
 
@@ -141,21 +145,25 @@ class Lending:
         if not self._is_in(term) or node_id not in (members := self._ownership.configuration.members):
             return None
         if (ledger := self._ledgers.get(name)) is None:
-            shares = {each: origin.share_of(each) for each in sorted(members)}
-            ledger = self._ledgers[name] = Ledger(origin.stated_limit, shares, self._silence_seconds)
+            shares = {each: origin.set_aside_for(each) for each in sorted(members)}
+            ledger = self._ledgers[name] = Ledger(origin.stated_limit, shares)
         ledger.receive(node_id, report, self._now())
         loan = ledger.loan(node_id)
         self._call_members(name, ledger)
         return loan
 
     def _call_members(self, name: str, ledger: Ledger) -> None:
-        for node_id in ledger.to_call(self._now()):
-            if (ledger, node_id) not in self._calls:
-                self._calls.add((ledger, node_id))
-                telling = self._tell(node_id, name, ledger, self._ownership.term)
-                self._tasks.keep(asyncio.create_task(telling, context=self._context.copy()))
+        for node_id in ledger.to_call():
+            self._begin_call(node_id, name, ledger, self._silence_seconds)
 
-    async def _tell(self, node_id: str, name: str, ledger: Ledger, term: int) -> None:
+    def _begin_call(self, node_id: str, name: str, ledger: Ledger, pause: float) -> None:
+        if (ledger, node_id) not in self._calls:
+            self._calls.add((ledger, node_id))
+            telling = self._tell(node_id, name, ledger, self._ownership.term, pause)
+            self._tasks.keep(asyncio.create_task(telling, context=self._context.copy()))
+
+    async def _tell(self, node_id: str, name: str, ledger: Ledger, term: int, pause: float) -> None:
+        """Sends a loan. A silent member may still use a block, and so is called again after the `pause`."""
         try:
             loan = ledger.loan(node_id)
             if node_id == self._node_id:
@@ -164,12 +172,17 @@ class Lending:
                 report = await self._call(partial(self._transport.lend, node_id, name, loan, term=term), term)
         finally:
             self._calls.remove((ledger, node_id))
-        if self._ledgers.get(name) is ledger:
-            if report is None:
-                ledger.mark_silent(node_id, self._now())
-            else:
-                ledger.receive(node_id, report, self._now())
-            self._call_members(name, ledger)
+        if self._ledgers.get(name) is not ledger:
+            return
+        if report is None:
+            ledger.mark_silent(node_id, self._now())
+        else:
+            ledger.receive(node_id, report, self._now())
+        self._call_members(name, ledger)
+        if ledger.is_silent(node_id):
+            await asyncio.sleep(pause)
+            if self._ledgers.get(name) is ledger and ledger.is_silent(node_id):
+                self._begin_call(node_id, name, ledger, min(2 * pause, MAX_PAUSE_SECONDS))
 
     # Both
 

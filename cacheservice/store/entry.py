@@ -96,7 +96,7 @@ class Entry(Record):
         """How long the value took to load."""
         self.tags = tags
         self.stale_if_error_ms = stale_if_error_ms
-        """How long after `expires` the entry is kept for callers that fail to load the value
+        """How long after `expires` the entry is kept for an outage of its origin
         (stale-if-error)."""
         self.absent = absent
         """Whether the entry records that the value does not exist (negative caching)."""

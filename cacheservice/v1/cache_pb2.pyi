@@ -410,7 +410,7 @@ class SetRequest(_message.Message):
     whose Set failed this way may have been stored all the same.
     """
     stale_if_error_seconds: _builtins.float
-    """How long after ttl_seconds the entry is kept as a fallback: reads return MISS, but STALE after a failed load. No
+    """How long after ttl_seconds the entry is kept as a fallback: reads return MISS, but STALE during an outage. No
     effect if stale_seconds is longer. 0 means not at all, unless the value has a lease_token, and the settings of a
     namespace that evicts give a default.
     """

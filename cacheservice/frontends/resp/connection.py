@@ -135,6 +135,8 @@ class Connection(Client):
         self.publisher = Publisher()
         self.tracking: ReadTracker | None = None
         """Set while CLIENT TRACKING is on."""
+        self.is_shared = False
+        """Whether a command has arrived while a protected miss was being answered, as from another caller."""
         self.last_lease: tuple[int, float] | None = None
         """If its latest protected miss got a lease: the key's hash, and until when it may look again."""
         self.on_close: list[Callable[[], None]] = []

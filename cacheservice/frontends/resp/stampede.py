@@ -39,6 +39,11 @@ EXEMPTION_BYTES = 400
 """Approximate size of an exemption from waiting, without its key."""
 PAUSE_SECONDS = 10.0
 """Time for which nobody waits for a key after a wait in vain, unless it is hit. Some are never written."""
+SHARED_QUERIES = 3
+"""Most loads that are counted for misses that arrive together on a shared connection, one for each primary.
+
+They may be those of several callers. But a pipeline that is too long to be read at once looks the same.
+"""
 
 _LEASE = TO_LOAD | TOKENLESS
 _ANY_CLIENT = 0
@@ -83,6 +88,7 @@ class StampedeGuard:
                 results = await self._read(connection, list(missed.values()), _LEASE | CANNOT_WAIT)
         finally:
             connection.budget.free(size)
+        connection.is_shared = connection.is_shared or connection.next_input().done()
         for (row, key), result in zip(missed.items(), results, strict=True):
             # A value that was written since the miss is newer than the replies behind it.
             is_new = isinstance(result, GetResult) and result.outcome is GetOutcome.HIT and not result.lease
@@ -96,14 +102,27 @@ class StampedeGuard:
         self, connection: Connection, keys: list[str], wanted: int, wait_ms: int = 0
     ) -> list[Result]:
         """Reads with leases, and with a ticket, so that statistics do not count the misses again."""
-        # The misses of a pipeline are one load: the program handles them one after the other, or together.
-        lease = as_one_query(wanted) if len(keys) > 1 else wanted
-        reads = [Get(key, lease=lease, ticket=BLANK_TICKET) for key in keys]
+        leases = self._as_queries(connection, keys, wanted) if len(keys) > 1 else [wanted]
+        reads = [Get(key, lease=lease, ticket=BLANK_TICKET) for key, lease in zip(keys, leases, strict=True)]
         timeout_ms = self._gateway.default_timeout_ms + wait_ms
+        # If only some of its misses got a nil, a pipeline would fail, and no SET would free their permits.
+        is_whole = len(keys) > 1 and not connection.is_shared
         try:
-            return await resolve(self._gateway.execute(connection.caller, reads, timeout_ms, wait_ms))
+            return await resolve(
+                self._gateway.execute(connection.caller, reads, timeout_ms, wait_ms, is_whole)
+            )
         except CacheServiceError as error:
             return [error for _ in keys]
+
+    def _as_queries(self, connection: Connection, keys: list[str], wanted: int) -> list[int]:
+        """Returns `Get.lease` for each of the misses that have arrived together.
+
+        Those of a pipeline are one load: the program handles them one after the other, or together.
+        """
+        queries = [as_one_query(wanted) for _ in range(SHARED_QUERIES if connection.is_shared else 1)]
+        primaries = list(map(self._gateway.primary_of, keys))
+        numbers = {primary: number for number, primary in enumerate(dict.fromkeys(primaries))}
+        return [queries[numbers[primary] % len(queries)] for primary in primaries]
 
     async def _read_alone(self, connection: Connection, key: str) -> Result:
         """Reads for a connection's sole command, which may wait."""

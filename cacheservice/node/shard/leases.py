@@ -81,7 +81,7 @@ MAX_RETRY_MS: Final = 1_000
 So free places mostly go to new callers, which still have the time to finish a load.
 """
 FIRST_PAUSE_MS = 250
-"""Time after a first failed load in which callers get the old value, if there is one, instead of a lease."""
+"""Time after a first outage in which callers get the old value, if there is one, instead of a lease."""
 EARLIEST_LOADS = 37
 """Multiple of the load time that limits how early a value is refreshed, for a beta of 1.
 
@@ -357,7 +357,7 @@ class Leases:
         at_limit = LoadFailure(AT_LIMIT, MIN_RETRY_MS, may_wait=True)
         if any(load.is_tokenless and load.expires_at <= now for load in held.loads):
             return at_limit if origin.rule.queue_stands(seconds) else None
-        if len(held.running(now)) > origin.rule.share / 2:
+        if len(held.running(now)) > origin.limit() / 2:
             return LoadFailure(NOT_WRITTEN, MIN_RETRY_MS, may_wait=True)
         if has_entry or not origin.admits(wanted >> QUERY_SHIFT, seconds):
             return at_limit
@@ -399,7 +399,7 @@ class Leases:
 
     def pause_of(self, key: str, has_entry: bool) -> LoadFailure | None:
         """Returns the failure for which loads of the key are paused; None if it may be loaded."""
-        # Unless an old entry can be served (`has_entry`), only two slow failures in a row pause a key.
+        # Unless an old entry (`has_entry`) can answer an outage, only two slow failures in a row pause a key.
         past = self._unstored.rows.get(key)
         if past is None or not ((has_entry and past.is_outage) or past.slow_failures > 1):
             return None
@@ -676,7 +676,9 @@ class Leases:
         if read.lease & CANNOT_WAIT or (past is not None and self._precedes(read.ticket, past.number)):
             return True
         now = self._clock.now_ms()
-        return not any(now < load.expires_at and not load.is_void for load in self._loads_of(key))
+        return all(
+            load.is_void or now >= min(load.expires_at, load.overdue_at) for load in self._loads_of(key)
+        )
 
     def leased_keys(self) -> list[str]:
         """Returns the keys for which `is_held` is true."""

@@ -13,7 +13,7 @@ from typing import Final
 
 from cacheservice.node.shard.concurrency import Concurrency
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.permits import Borrower, Loan, Report
+from cacheservice.node.shard.permits import Borrower, Demand, Loan, Report
 from cacheservice.node.shard.waiting_nodes import WaitingNodes
 from cacheservice.origin import GONE_SECONDS, MAX_TRACKED, STANDING_SECONDS, Origin, Place, share_of
 from cacheservice.ring import Ring, colocated_in
@@ -41,7 +41,7 @@ class NodeOrigin:
         self.namespaces: list[str] = []
         """Those with settings of their own; "" stands for all others."""
         self.concurrency = Concurrency()
-        self.is_silent = False
+        self.is_lender_silent = False
         """Whether the lender has not answered the last report."""
         self.on_change: Callable[[], None] = _nothing
         """Is called when `next_report` may have become earlier."""
@@ -51,8 +51,8 @@ class NodeOrigin:
         self._is_full = False
         """Whether the lender has no permit, and will send the next that is due to this node."""
         self._asks_again_at = -inf
-        self._asked = 0
-        """The permits for which reads wait that have not been executed yet."""
+        self._asked: dict[int | str, int] = {}
+        """The loads whose reads wait for the lender, by query or else by key; and how many reads do."""
         self._wish = False
         """Whether a permit was lacking for a caller that has not waited, such as one that would refresh."""
         self._waiting_nodes = waiting_nodes
@@ -62,8 +62,8 @@ class NodeOrigin:
         """Likewise the keys whose callers have been told of a permit, and when."""
         self._queries: dict[int, bytes] = {}
         """By the id of a query for several keys, the name of its place."""
-        self._admitted_query = 0
-        """The id of the query that took the latest place. Its other keys need none."""
+        self._admitted: dict[int, None] = {}
+        """The latest queries that have got a permit, here or elsewhere. Their other keys need none."""
         self._held_query = 0
         self._held_key = ""
         """The key under which that query is in the queue."""
@@ -77,22 +77,36 @@ class NodeOrigin:
 
     def admits(self, query: int, now: float) -> bool:
         """Whether a key may be loaded. `query` is the id that the keys of one query share, or 0."""
-        if (query != 0 and query == self._admitted_query) or self.spare(now) > 0:
+        if self.has_admitted(query) or self.spare(now) > 0:
             return True
-        return (self._borrower is None or self.is_silent) and self.rule.admits(now)
+        return (self._borrower is None or self.is_lender_silent) and self.rule.admits(now)
+
+    def has_admitted(self, query: int) -> bool:
+        return query in self._admitted
+
+    def _admit(self, query: int) -> None:
+        self._admitted[query] = None
+        if len(self._admitted) > MAX_TRACKED:
+            del self._admitted[next(iter(self._admitted))]
+
+    def limit(self) -> float:
+        """Returns the most permits that this node can have."""
+        return (
+            self.rule.share if self._borrower is None or self.is_lender_silent else float(self.stated_limit)
+        )
 
     def spare(self, now: float) -> int:
         """Returns the number of borrowed permits that no load has."""
         return 0 if self._borrower is None else self._borrower.spare(self.rule.running(now))
 
     def has_spare_place(self, now: float) -> bool:
-        """Whether a load that nobody needs may run. If only a block of permits is lacking, asks for one."""
+        """Whether a verification may run. If only a block of permits is lacking, asks for one."""
         if self._borrower is not None and not (
-            self.is_silent or (self._borrower.is_block and self.spare(now))
+            self.is_lender_silent or (self._borrower.is_block and self.spare(now))
         ):
             self._make_wish()
             return False
-        return self.admits(0, now) and 2 * self.rule.running(now) < self.rule.share
+        return self.admits(0, now) and 2 * self.rule.running(now) < self.limit()
 
     def hold_back(self, key: str, query: int, is_new: bool, now: float) -> bool:
         """Like `Origin.hold_back`. A query is one caller."""
@@ -106,9 +120,10 @@ class NodeOrigin:
 
     def begin(self, key: str, token: bytes, query: int, now: float, overdue_seconds: float) -> Place | None:
         """Gives an admitted load its place. Returns None if its query has one."""
-        if query and query == self._admitted_query:
+        if self.has_admitted(query):
             return None
-        self._admitted_query = query
+        if query:
+            self._admit(query)
         place = self.rule.begin(token, key, now, overdue_seconds)
         if self._borrower is not None:
             self._borrower.take()
@@ -132,7 +147,10 @@ class NodeOrigin:
         """Frees a load's place, if it has one, for a waiting caller here or on another node."""
         if token in self.rule.places:
             self.rule.free(token, now)
-            self._is_full = False
+            if self._borrower is not None:
+                running = self.rule.running(now)
+                self._borrower.put_back(running, self._waiting())
+                self._is_full = self._is_full and self._borrower.spare(running) > 0
             self._wake(now)
             self._changed()
 
@@ -171,7 +189,7 @@ class NodeOrigin:
         for name in list(takewhile(lambda each: self._woken[each] + WAKING_SECONDS <= now, self._woken)):
             del self._woken[name]
         free = self.spare(now)
-        if self._sleepers and (self._borrower is None or self.is_silent) and self.rule.admits(now):
+        if self._sleepers and (self._borrower is None or self.is_lender_silent) and self.rule.admits(now):
             free = max(free, ceil(self.rule.share) - self.rule.running(now))
         while self._sleepers and len(self._woken) < free:
             name = self._sleepers.popitem()[0]
@@ -183,11 +201,13 @@ class NodeOrigin:
     def may_borrow(self, now: float) -> bool:
         """Whether a read that lacks a permit should wait for the lender's answer."""
         is_full = self._is_full and now < self._asks_again_at
-        return self._borrower is not None and not (self.is_silent or is_full)
+        return self._borrower is not None and not (self.is_lender_silent or is_full)
 
-    def ask(self, count: int) -> None:
-        """Adds to the permits that reads wait for; subtracts, with a negative `count`."""
-        self._asked += count
+    def ask(self, loads: Iterable[int | str], reads: int) -> None:
+        """Notes reads that wait for the permits of these queries or keys; with -1, one that has stopped."""
+        for name in loads:
+            if count := self._asked.pop(name, 0) + reads:
+                self._asked[name] = count
         self.on_change()
 
     def next_report(self, now: float) -> float:
@@ -196,23 +216,22 @@ class NodeOrigin:
         Also wakes the callers whose turn has come because a permit has lapsed.
         """
         self._wake(now)
-        borrower, running, need = self._borrower, self.rule.running(now), self._need()
+        borrower, demand = self._borrower, self._demand(now)
         due = self.rule.next_end if self._watches_ends() else inf
         if self._woken:
             due = min(due, next(iter(self._woken.values())) + WAKING_SECONDS)
         if borrower is None:
             return due
-        if self.is_silent:
-            return min(due, self._asks_again_at) if running or need else due
-        lacks = need > borrower.spare(running)
-        if (lacks and not borrower.is_queued()) or borrower.has_news(running, need, self._running_queries()):
+        if self.is_lender_silent:
+            return min(due, self._asks_again_at)
+        if borrower.has_news(demand):
             return now
-        return min(due, self._asks_again_at) if lacks else due
+        return min(due, self._asks_again_at) if demand.waiting > self.spare(now) else due
 
     def report(self, now: float) -> Report:
         assert self._borrower is not None
         self._wake(now)
-        report = self._borrower.report(self.rule.running(now), self._need(), self._running_queries())
+        report = self._borrower.report(self._demand(now))
         self._wish = False
         return report
 
@@ -223,14 +242,15 @@ class NodeOrigin:
         self._asks_again_at = asks_again_at
         if loan is not None and self._borrower.accept(loan, self.rule.running(now)):
             self._is_full = loan.is_full
-            for query in loan.counted_queries:
+            for query in loan.counted_elsewhere:
                 self.rule.shorten(self._queries.pop(query, b""), now)
+                self._admit(query)
         self._wake(now)
         self.on_change()
 
-    def term_began(self, *, is_lent: bool, is_unbroken: bool) -> None:
+    def term_began(self, *, borrows: bool, is_unbroken: bool) -> None:
         """After a break, the lender has given this node's permits to others."""
-        if not is_lent:
+        if not borrows:
             self._borrower = None
         elif self._borrower is None or not is_unbroken:
             self._borrower = Borrower()
@@ -242,10 +262,10 @@ class NodeOrigin:
 
     def set_weights(self, weights: dict[str, int], node_id: str) -> None:
         self._weights = weights
-        self._fixed_share = self.share_of(node_id)
-        self._set_silent(self.is_silent)
+        self._fixed_share = self.fixed_share_of(node_id)
+        self._set_silent(self.is_lender_silent)
 
-    def share_of(self, node_id: str) -> float:
+    def fixed_share_of(self, node_id: str) -> float:
         """Returns a node's fixed share: one place, and the others by weight, so that all add up to the limit.
 
         A node without a weight has loads only in place of one that has.
@@ -257,13 +277,25 @@ class NodeOrigin:
         before = sum([weight for name, weight in weights.items() if name < node_id])
         return float(1 + spare * (before + weights[node_id]) // total - spare * before // total)
 
+    def set_aside_for(self, node_id: str) -> float:
+        """Returns the permits that a lender leaves to a silent member."""
+        return self.fixed_share_of(node_id) if node_id in self._weights else 0.0
+
     def _set_silent(self, is_silent: bool) -> None:
         # A borrowed permit need not rest. The share then only says when the queue is long.
-        self.is_silent, share = is_silent, self._fixed_share
+        self.is_lender_silent, share = is_silent, self._fixed_share
         self.rule.share = share if is_silent or self._borrower is None else max(1.0, share)
 
-    def _need(self) -> int:
-        return max(self._asked + len(self._sleepers) + len(self._woken), int(self._wish))
+    def _demand(self, now: float) -> Demand:
+        running = self.rule.running(now)
+        waiting = sorted(
+            [each for each in self._asked if isinstance(each, int) and each not in self._admitted]
+        )
+        return Demand(running, self._waiting(), self._running_queries(), tuple(waiting), len(self._woken))
+
+    def _waiting(self) -> int:
+        asked = len([each for each in self._asked if each not in self._admitted])
+        return max(asked + len(self._sleepers) + len(self._woken), int(self._wish))
 
     def _make_wish(self) -> None:
         if self._borrower is not None:
@@ -275,7 +307,7 @@ class NodeOrigin:
         return len(self._sleepers) > 0 or (self._borrower is not None and not self._borrower.is_block)
 
     def _changed(self) -> None:
-        if self.is_silent or self._woken or self._watches_ends():
+        if self.is_lender_silent or self._woken or self._watches_ends():
             self.on_change()
 
     def _running_queries(self) -> tuple[int, ...]:
@@ -313,7 +345,7 @@ class Origins:
             origin = self.by_name.setdefault(policy.origin, NodeOrigin(policy, waiting_nodes))
             origin.namespaces.append(namespace)
         self.limited = {name: origin for name, origin in self.by_name.items() if origin.stated_limit}
-        self.is_lent = False
+        self.borrows = False
         """Whether this node borrows the permits of any origin."""
 
     def of(self, key: str) -> NodeOrigin:
@@ -328,10 +360,10 @@ class Origins:
             for origin in self.limited.values():
                 origin.set_weights(_weights(origin.namespaces, ring, active), node_id)
 
-    def term_began(self, *, is_lent: bool, is_unbroken: bool) -> None:
-        self.is_lent = is_lent and len(self.limited) > 0
+    def term_began(self, *, borrows: bool, is_unbroken: bool) -> None:
+        self.borrows = borrows and len(self.limited) > 0
         for origin in self.limited.values():
-            origin.term_began(is_lent=is_lent, is_unbroken=is_unbroken)
+            origin.term_began(borrows=borrows, is_unbroken=is_unbroken)
 
 
 def _weights(namespaces: list[str], ring: Ring, active: Iterable[str]) -> dict[str, int]:

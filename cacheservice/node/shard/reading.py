@@ -339,17 +339,16 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
 def _end_load(shard: Shard, operation: Release) -> bool:
     key, token, leases = operation.key, operation.lease_token, shard.leases
     reason = "the value is too large" if operation.too_large else operation.not_cacheable
-    is_answer = bool(operation.error) and operation.error_kind is ErrorKind.ANSWER
     if operation.still_loading:
         leases.keep_permit(key, token, operation.permit_ms)
     # An overdue load has no place to keep, and only its lease still knows it.
     if not operation.still_loading or not leases.holds_place(key, token):
         has_returned = (bool(reason) or operation.verification is not None) and not operation.error
-        leases.loader_ended(key, token, has_returned or is_answer, operation.waited_ms)
+        leases.loader_ended(key, token, has_returned or operation.is_answer, operation.waited_ms)
     # A failed verification must not keep a load from being tried that is needed.
     if shard.verifier.has_granted(key, token) or not (operation.error or reason):
         return leases.release(key, token)
-    if is_answer:  # Its text is for its caller alone.
+    if operation.is_answer:  # Its text is for its caller alone.
         return leases.end_unstored(key, token, "its loader has answered with an error", AwaitedLoad.FAILED)
     if operation.error:
         return leases.fail(operation, shard.namespaces.of(key))
@@ -440,25 +439,26 @@ def _fresh_value(shard: Shard, key: str, now: int) -> bytes | None:
     return packed if outcome_of(packed, now) in (GetOutcome.HIT, GetOutcome.ABSENT) else None
 
 
-def lacking_permits(shard: Shard, operations: Sequence[Operation]) -> dict[NodeOrigin, int]:
-    """Returns how many permits the reads need of each origin of which this node should first borrow more."""
+def loads_without_permits(shard: Shard, operations: Sequence[Operation]) -> dict[NodeOrigin, set[int | str]]:
+    """Returns the origins of which this node must borrow permits first, with the queries or keys to load."""
     now, leases = shard.clock.now_ms(), shard.leases
     loads: dict[NodeOrigin, set[int | str]] = {}
     for each in operations:
         if isinstance(each, Get) and each.lease and _fresh_value(shard, each.key, now) is None:
-            origin = leases.origins.of(each.key)
-            if origin.may_borrow(now / 1_000) and leases.needs_permit(each, shard.holds(each.key)):
-                loads.setdefault(origin, set()).add(each.lease >> QUERY_SHIFT or each.key)
-    return {origin: len(names) for origin, names in loads.items() if len(names) > origin.spare(now / 1_000)}
+            origin, query = leases.origins.of(each.key), each.lease >> QUERY_SHIFT
+            may_borrow = origin.may_borrow(now / 1_000) and not origin.has_admitted(query)
+            if may_borrow and leases.needs_permit(each, shard.holds(each.key)):
+                loads.setdefault(origin, set()).add(query or each.key)
+    return {origin: names for origin, names in loads.items() if len(names) > origin.spare(now / 1_000)}
 
 
-def lacks_permits(shard: Shard, keys: list[str], wanted: int) -> bool:
-    """Whether there are `lacking_permits` for reads of the keys. Hits cost only a lookup."""
-    if not shard.leases.origins.is_lent:
+def must_borrow(shard: Shard, keys: list[str], wanted: int) -> bool:
+    """Whether there are `loads_without_permits` for reads of the keys. Hits cost only a lookup."""
+    if not shard.leases.origins.borrows:
         return False
     now = shard.clock.now_ms()
     reads = [Get(key, lease=wanted) for key in keys if _fresh_value(shard, key, now) is None]
-    return len(reads) > 0 and len(lacking_permits(shard, reads)) > 0
+    return len(reads) > 0 and len(loads_without_permits(shard, reads)) > 0
 
 
 def are_far_from_loads(shard: Shard, keys: list[str], wanted: int) -> bool:

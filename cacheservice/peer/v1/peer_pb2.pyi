@@ -360,8 +360,11 @@ class PermitReport(_message.Message):
     LOAN_NUMBER_FIELD_NUMBER: _builtins.int
     LENT_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
-    WANTED_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
     QUERIES_FIELD_NUMBER: _builtins.int
+    WAITING_QUERIES_FIELD_NUMBER: _builtins.int
+    WOKEN_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Grows with each report. The highest counts."""
     loan_number: _builtins.int
@@ -370,11 +373,19 @@ class PermitReport(_message.Message):
     """The `lent` of that loan."""
     held: _builtins.int
     """The permits that it has now, in use or not. It has given all others back."""
-    wanted: _builtins.int
-    """Its running loads, and those that wait for a permit."""
+    running: _builtins.int
+    """Its loads that have a permit."""
+    waiting: _builtins.int
+    """Its loads that wait for one."""
+    woken: _builtins.int
+    """How many of the waiting loads have been told of a permit, which is kept for them."""
     @_builtins.property
     def queries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Unless it has a block: the LeaseOptions.query_id of its running loads that have one."""
+        """The LeaseOptions.query_id of the running loads that have one."""
+
+    @_builtins.property
+    def waiting_queries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those of the waiting loads."""
 
     def __init__(
         self,
@@ -383,12 +394,15 @@ class PermitReport(_message.Message):
         loan_number: _builtins.int = ...,
         lent: _builtins.int = ...,
         held: _builtins.int = ...,
-        wanted: _builtins.int = ...,
+        running: _builtins.int = ...,
+        waiting: _builtins.int = ...,
         queries: _abc.Iterable[_builtins.int] | None = ...,
+        waiting_queries: _abc.Iterable[_builtins.int] | None = ...,
+        woken: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "lent", b"lent", "loan_number", b"loan_number", "number", b"number", "queries", b"queries", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "lent", b"lent", "loan_number", b"loan_number", "number", b"number", "queries", b"queries", "running", b"running", "waiting", b"waiting", "waiting_queries", b"waiting_queries", "woken", b"woken"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -404,7 +418,8 @@ class PermitLoan(_message.Message):
     LENT_FIELD_NUMBER: _builtins.int
     IS_BLOCK_FIELD_NUMBER: _builtins.int
     IS_FULL_FIELD_NUMBER: _builtins.int
-    COUNTED_QUERIES_FIELD_NUMBER: _builtins.int
+    COUNTED_ELSEWHERE_FIELD_NUMBER: _builtins.int
+    FAIR_SHARE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Grows with each loan. The highest counts."""
     lent: _builtins.int
@@ -413,9 +428,11 @@ class PermitLoan(_message.Message):
     """True: the node keeps and reuses its permits. False: it gives each back that no load needs."""
     is_full: _builtins.bool
     """True: the node wants more, and all are in use. The lender sends them when it is the node's turn."""
+    fair_share: _builtins.int
+    """Without a block: how many permits the node may keep and reuse, for as long as its callers wait."""
     @_builtins.property
-    def counted_queries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The node's queries that have a permit on another node too, and so need none on this one."""
+    def counted_elsewhere(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The node's queries that have a permit on another node, and so need none on this one."""
 
     def __init__(
         self,
@@ -424,11 +441,12 @@ class PermitLoan(_message.Message):
         lent: _builtins.int = ...,
         is_block: _builtins.bool = ...,
         is_full: _builtins.bool = ...,
-        counted_queries: _abc.Iterable[_builtins.int] | None = ...,
+        counted_elsewhere: _abc.Iterable[_builtins.int] | None = ...,
+        fair_share: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counted_queries", b"counted_queries", "is_block", b"is_block", "is_full", b"is_full", "lent", b"lent", "number", b"number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counted_elsewhere", b"counted_elsewhere", "fair_share", b"fair_share", "is_block", b"is_block", "is_full", b"is_full", "lent", b"lent", "number", b"number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,7 @@ from cacheservice.node.operations import (
     Write,
 )
 from cacheservice.node.shard.columns import without_rows
-from cacheservice.node.shard.permits import Loan, Report
+from cacheservice.node.shard.permits import Demand, Loan, Report
 from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.protocol import Error
@@ -193,9 +193,21 @@ def _transaction(request: peer_pb2.Transaction, bounds: Bounds) -> Transaction:
     return operation
 
 
+def report_to_proto(report: Report) -> peer_pb2.PermitReport:
+    return peer_pb2.PermitReport(
+        number=report.number,
+        loan_number=report.loan_number,
+        lent=report.lent,
+        held=report.held,
+        **report.demand._asdict(),
+    )
+
+
 def report_from_proto(sent: peer_pb2.PermitReport) -> Report:
-    return Report(sent.number, sent.loan_number, sent.lent, sent.held, sent.wanted, tuple(sent.queries))
+    demand = Demand(sent.running, sent.waiting, tuple(sent.queries), tuple(sent.waiting_queries), sent.woken)
+    return Report(sent.number, sent.loan_number, sent.lent, sent.held, demand)
 
 
 def loan_from_proto(sent: peer_pb2.PermitLoan) -> Loan:
-    return Loan(sent.number, sent.lent, sent.is_block, sent.is_full, tuple(sent.counted_queries))
+    counted = tuple(sent.counted_elsewhere)
+    return Loan(sent.number, sent.lent, sent.is_block, sent.is_full, sent.fair_share, counted)

@@ -379,7 +379,7 @@ class NodeMetrics:
             "cacheservice.load.silent_lenders",
             "{origin}",
             "Origins whose lender has not responded, so that this node uses its fixed share of the limit.",
-            len(origins.where(lambda origin: origin.is_silent)),
+            len(origins.where(lambda origin: origin.is_lender_silent)),
         )
         series.counter(
             "cacheservice.load.provisional",

@@ -27,6 +27,7 @@ from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.permits import SHORTAGE_SECONDS
 from cacheservice.node.tasks import resolve
+from cacheservice.ring import Ring, RingMember
 from tests.unit.node.cluster import NAMES, Cluster, keys_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -147,6 +148,18 @@ async def test_a_free_permit_goes_at_once_to_the_waiting_node_with_the_fewest(is
     await asyncio.gather(*queued)
 
 
+async def test_a_permit_that_is_kept_for_a_woken_caller_delays_no_refusal() -> None:
+    cluster = await limited(1)
+    _, holder, gone, other = roles(cluster)
+    tokens = await leases(cluster, holder, 1)
+    await asyncio.gather(*(wait_for(cluster, other, key, timeout_ms=100) for key in KEYS[gone][:5]))
+    await release(cluster, tokens)
+    await asyncio.sleep(0.01)
+    tokens, seconds = await timed(leases(cluster, other, 1))
+    assert not tokens
+    assert seconds < 0.01
+
+
 async def test_a_caller_that_has_left_keeps_no_permit_from_others() -> None:
     cluster = await limited(1)
     _, holder, gone, other = roles(cluster)
@@ -167,15 +180,40 @@ async def test_a_permit_that_lapses_goes_to_a_waiting_caller_at_once(names: tupl
     assert seconds < 1.01
 
 
-async def test_a_query_for_keys_of_all_nodes_is_one_load() -> None:
-    cluster = await limited(5)
+@pytest.mark.parametrize("limit", [1, 2, 5])
+@pytest.mark.parametrize("at_once", [False, True])
+async def test_a_query_for_keys_of_all_nodes_is_one_load_and_is_admitted_whole(
+    limit: int, at_once: bool
+) -> None:
+    cluster = await limited(limit)
 
-    async def is_admitted(query: int) -> bool:
-        await asyncio.sleep(0.02)
+    async def leased(query: int) -> int:
         reads = [Get(KEYS[name][query], lease=TO_LOAD | query << QUERY_SHIFT) for name in NAMES]
-        return any(isinstance(each, GetResult) and each.lease for each in await cluster.execute("n1", *reads))
+        found = await cluster.execute("n1", *reads)
+        return sum(isinstance(each, GetResult) and each.lease is not None for each in found)
 
-    assert [await is_admitted(query) for query in range(1, 8)] == [True] * 5 + [False] * 2
+    queries = range(1, limit + 3)
+    found = (
+        await asyncio.gather(*map(leased, queries)) if at_once else [await leased(each) for each in queries]
+    )
+    assert sorted(found) == [0, 0] + [len(NAMES)] * limit
+
+
+async def test_busy_nodes_reuse_their_fair_shares_without_a_message() -> None:
+    cluster = await limited(4)
+    tokens = await leases(cluster, "n1", 2) | await leases(cluster, "n2", 2)
+    waiting = [wait_for(cluster, name, key) for name in ("n1", "n2") for key in KEYS[name][2:4]]
+    await asyncio.sleep(0.3)
+    cluster.requests.clear()
+    await release(cluster, tokens)
+    assert all(each.lease for [each] in await asyncio.gather(*waiting))
+    assert not messages(cluster)
+
+
+async def test_redis_readers_of_one_key_get_half_of_the_whole_limit() -> None:
+    cluster = await limited(12)
+    found = [await cluster.read("n1", "hot", lease=TO_LOAD | TOKENLESS | CANNOT_WAIT) for _ in range(9)]
+    assert sum(each.lease is not None for each in found) == 7
 
 
 @pytest.mark.parametrize("fault", ["hangs", "refuses"])
@@ -202,20 +240,53 @@ async def test_without_its_lender_a_node_has_its_fixed_share(
     assert len(await leases(cluster, name, 10, first=5)) == 6
 
 
-async def test_the_lender_leaves_a_silent_member_its_fixed_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = await limited(8)
-    lender, name, silent, _ = roles(cluster)
-    lend = cluster.nodes[lender].transport.lend
+def silence(cluster: Cluster, patch: pytest.MonkeyPatch, *names: str) -> None:
+    """Makes these nodes refuse the lender's calls, as those of an older build do."""
+    transport = cluster.nodes[roles(cluster)[0]].transport
+    lend = transport.lend
 
     async def refuse(node_id: str, *others: Any, **options: Any) -> Any:
-        if node_id == silent:
+        if node_id in names:
             raise PeerUnreachable(node_id, "unknown request", maybe_executed=False)
         return await lend(node_id, *others, **options)
 
+    patch.setattr(transport, "lend", refuse)
+
+
+@pytest.mark.parametrize(("limit", "left"), [(8, 4), (2, 1), (1, 1)])
+async def test_the_lender_leaves_silent_members_their_fixed_shares_but_has_one_permit(
+    limit: int, left: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await limited(limit)
+    _, name, *silent = roles(cluster)
     with monkeypatch.context() as patch:
-        patch.setattr(cluster.nodes[lender].transport, "lend", refuse)
-        assert len(await leases(cluster, name, 10)) == 6
-    assert (await wait_for(cluster, name, KEYS[name][20]))[0].lease
+        silence(cluster, patch, *silent)
+        assert len(await leases(cluster, name, 10)) == left
+    await asyncio.sleep(1)
+    assert len(await leases(cluster, name, 10, first=10)) == limit - left
+
+
+async def test_silent_members_take_nothing_from_a_colocated_origin(monkeypatch: pytest.MonkeyPatch) -> None:
+    ring = Ring([RingMember(name, colocated=("@db0",)) for name in NAMES])
+    cluster = await Cluster(ring, Namespaces(replace(POLICY, max_concurrent_loads=4))).start()
+    name = roles(cluster)[0]
+    silence(cluster, monkeypatch, *roles(cluster)[1:])
+    assert len(await leases(cluster, name, 10)) == 4
+
+
+async def test_a_member_that_has_missed_a_recall_loses_its_block_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = await limited(8)
+    _, name, missing, _ = roles(cluster)
+    for _ in range(2):
+        await release(cluster, await leases(cluster, missing, 6))
+        await asyncio.sleep(0.1)
+    with monkeypatch.context() as patch:
+        silence(cluster, patch, missing)
+        assert len(await leases(cluster, name, 6)) == 6
+    await asyncio.sleep(1)
+    assert len(await leases(cluster, missing, 6)) == 2
 
 
 @pytest.mark.parametrize("role", [0, 3], ids=["the lender", "another"])
@@ -223,6 +294,7 @@ async def test_running_loads_still_count_after_a_failover(role: int) -> None:
     cluster = await limited(6)
     names = roles(cluster)
     assert len(await leases(cluster, names[1], 4)) == 4
+    await asyncio.sleep(0.1)
     cluster.crash(names[role])
     cluster.gossip()
     await cluster.settle()

@@ -103,11 +103,11 @@ async def test_an_overloaded_node_answers_nil_only_without_a_limit(monkeypatch: 
     async def refuse(*_: object) -> None:
         raise Overloaded("too many requests")
 
-    monkeypatch.setattr(LeaseWaits, "wait_for_loads", refuse)
     namespaces = {"limited": {"max_concurrent_loads": 9}}
     async with redis_cluster(redis_load_wait_seconds=60, lease_seconds=600, namespaces=namespaces) as cluster:
         loader, other = await cluster.connect(), await cluster.connect()
         await loader.pipeline("GET a", "GET limited:a")
+        monkeypatch.setattr(LeaseWaits, "wait_for_loads", refuse)
         assert await other("GET a") is None
         assert "too many requests" in str(await other("GET limited:a"))
 
@@ -130,7 +130,7 @@ async def test_under_a_limit_each_caller_of_a_shared_connection_needs_a_place(no
     ) as cluster:
         shared, other = await cluster.connect(node), await cluster.connect(node)
         replies = await shared.pipeline(*["GET a"] * 20)
-        assert [reply and "ORIGIN_BUSY" in str(reply) for reply in replies] == [None] * 3 + [True] * 17
+        assert [reply and "ORIGIN_BUSY" in str(reply) for reply in replies] == [None] * 5 + [True] * 15
         other.send("GET a")
         await until(lambda: lease_polls_started(cluster.servers[node]))
         assert "ORIGIN_BUSY" in str(await other("PING"))  # The reply to the interrupted GET.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.shard.permits import Borrower, Ledger, Loan, Report
+from cacheservice.node.shard.permits import Borrower, Demand, Ledger, Loan, Report
 
 NAMES = "abc"
 STEPS = st.lists(
@@ -26,13 +26,16 @@ class Model:
         self.begin_term()
 
     def begin_term(self) -> None:
-        self.ledger = Ledger(self.limit, dict.fromkeys(NAMES, 1.0), 1)
+        self.ledger = Ledger(self.limit, dict.fromkeys(NAMES, 1.0))
         self.sent: list[tuple[str, Report | Loan]] = []
         for borrower in self.borrowers.values():
             borrower.term_began()
 
+    def demand(self, name: str) -> Demand:
+        return Demand(self.running[name], self.need[name])
+
     def report(self, name: str) -> Report:
-        return self.borrowers[name].report(self.running[name], self.need[name], ())
+        return self.borrowers[name].report(self.demand(name))
 
     def deliver(self, name: str, message: Report | Loan) -> None:
         if isinstance(message, Report):
@@ -54,12 +57,8 @@ class Model:
             self.deliver(name, self.report(name))
             self.deliver(name, self.ledger.loan(name))
         for _ in range(100):
-            due = self.ledger.to_call(self.now)
-            news = [
-                name
-                for name in NAMES
-                if self.borrowers[name].has_news(self.running[name], self.need[name], ())
-            ]
+            due = self.ledger.to_call()
+            news = [name for name in NAMES if self.borrowers[name].has_news(self.demand(name))]
             if not (due or news):
                 return
             for name in due:
@@ -81,7 +80,9 @@ def test_the_limit_is_never_exceeded_and_no_permit_is_lost(
         if step == "want":
             model.need[name] += 1 + number % 4
         elif step == "end":
-            model.running[name] -= min(model.running[name], 1 + number % 4)
+            for _ in range(min(model.running[name], 1 + number % 4)):
+                model.running[name] -= 1
+                model.borrowers[name].put_back(model.running[name], model.need[name])
         elif step == "report":
             model.sent.append((name, model.report(name)))
         elif step == "call":

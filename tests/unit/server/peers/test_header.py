@@ -19,7 +19,7 @@ from cacheservice.node.cluster.configuration import Message, Step
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
 from cacheservice.node.operations import Get
 from cacheservice.node.regions.messages import Action, Request
-from cacheservice.node.shard.permits import Report
+from cacheservice.node.shard.permits import Demand, Report
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.peer.v1.peer_pb2_grpc import PeerServiceStub
 from cacheservice.server.app import NodeServer
@@ -171,7 +171,7 @@ async def test_the_transport_sends_every_call_with_the_present_header(
         "stage": lambda: transport.stage("n1", "key", b"", size=0, if_room=False, **patient),
         "enqueue": lambda: transport.enqueue("n1", 1, [], [], is_new=True, **patient),
         "wake": lambda: transport.wake("n1", 1, [], **patient),
-        "permits": lambda: transport.borrow("n1", "", Report(1, 0, 0, 0, 1), term=1, **patient),
+        "permits": lambda: transport.borrow("n1", "", Report(1, 0, 0, 0, Demand(0, 1)), term=1, **patient),
         "notices": lambda: transport.notify_waiters("n1", [], **patient),
         "scripts": lambda: transport.scripts("n1", peer_pb2.ScriptsRequest(), **patient),
         "hints": lambda: transport.pass_hints("n1", [], term=1, **patient),
