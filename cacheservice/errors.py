@@ -314,7 +314,10 @@ class DeadlineExceeded(CacheServiceError):
 
 
 class LoadFailed(CacheServiceError):
-    """Another caller failed to load the value. Retry after `metadata["retry_after_ms"]`."""
+    """Another caller failed to load the value. Retry after `metadata["retry_after_ms"]`.
+
+    If that loader's error was no outage, `metadata["error_kind"]` is "OTHER".
+    """
 
     reason = "LOAD_FAILED"
 

@@ -10,7 +10,7 @@ from cacheservice.errors import DeadlineExceeded, LoadFailed, OriginBusy, format
 from cacheservice.node.coordinator import Coordinator
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.lease_waits import LeaseWaits
-from cacheservice.node.operations import Get, GetOutcome, GetResult, Lease, Release, Result
+from cacheservice.node.operations import ErrorKind, Get, GetOutcome, GetResult, Lease, Release, Result
 
 STORES_NOTHING: Final = bytes(16)
 """The token of a caller that is to load without a lease. No primary has granted it."""
@@ -84,7 +84,8 @@ def _instead_of_miss(key: str, miss: GetResult) -> Result:
     if failure is not None:
         message = f"{format_key(key)} could not be loaded: {failure.error}"
         error = OriginBusy if failure.may_wait else LoadFailed
-        return error(message, retry_after_ms=str(failure.retry_after_ms))
+        kind = {} if failure.error_kind is ErrorKind.OUTAGE else {"error_kind": "OTHER"}
+        return error(message, retry_after_ms=str(failure.retry_after_ms), **kind)
     if miss.is_awaited:
         return DeadlineExceeded(f"another caller is still loading {format_key(key)}; allow a longer deadline")
     return GetResult(_MISS, lease=Lease(STORES_NOTHING, 0))

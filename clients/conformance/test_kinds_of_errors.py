@@ -173,6 +173,18 @@ async def test_the_refusal_of_a_nested_load_is_an_outage(client: Adapter, raw: C
     assert await call == OLD
 
 
+@pytest.mark.parametrize(("kind", "outcome"), [(OUTAGE, OLD), (OTHER, "LOAD_FAILED")])
+async def test_a_paused_nested_load_has_the_kind_of_the_error_that_paused_it(
+    client: Adapter, raw: Client, key: str, kind: str, outcome: str
+) -> None:
+    assert [await fail(client, f"slow:{key}", kind) for _ in range(2)] == [ERROR] * 2
+    await expire(client, raw, key)
+    call = client("get_or_load", key=key)
+    await client.finish_load(value=1, nested=f"slow:{key}")
+    [result] = await asyncio.gather(call, return_exceptions=True)
+    assert str(result).startswith(outcome)
+
+
 async def test_the_applications_predicate_overrides_the_rule(adapter: Adapter, raw: Client, key: str) -> None:
     async with adapter.opened(*raw.nodes.targets, outage_text="is down", answer_text="is banned") as client:
         for number, (kind, text, result) in enumerate(

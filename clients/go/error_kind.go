@@ -121,7 +121,7 @@ func ownKind(err error) pb.ErrorKind {
 	}
 	switch e := err.(type) {
 	case *Error: // Of a nested call. That the cache denies it is not the origin's answer.
-		return outageIf(isOutage(e) || e.Is(ErrLoadFailed))
+		return outageIf(isOutage(e) || e.Is(ErrLoadFailed) && e.Metadata["error_kind"] != "OTHER")
 	case interface{ GRPCStatus() *status.Status }:
 		return grpcKind(e.GRPCStatus().Code())
 	case sqlError:

@@ -268,15 +268,19 @@ func (l load) try(ctx context.Context) outcome {
 	case found.awaited != driver.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED:
 		return l.withoutLease(ctx, false)
 	}
-	return loadFailed(found.failure.Error, found.failure.RetryAfterMs)
+	return loadFailed(found.failure)
 }
 
-func loadFailed(cause string, retryAfterMs uint32) outcome {
-	return outcome{err: loadError("LOAD_FAILED", "another caller's load failed: "+cause, retryAfterMs)}
+func loadFailed(failure *driver.LoadFailure) outcome {
+	return outcome{err: loadError("LOAD_FAILED", "another caller's load failed: ", failure)}
 }
 
-func loadError(reason, message string, retryAfterMs uint32) error {
-	return &Error{codes.Aborted, reason, message, map[string]string{"retry_after_ms": strconv.Itoa(int(retryAfterMs))}}
+func loadError(reason, prefix string, failure *driver.LoadFailure) error {
+	metadata := map[string]string{"retry_after_ms": strconv.Itoa(int(failure.RetryAfterMs))}
+	if failure.ErrorKind == otherError {
+		metadata["error_kind"] = "OTHER"
+	}
+	return &Error{codes.Aborted, reason, prefix + failure.Error, metadata}
 }
 
 func (l load) read(ctx context.Context) (reading, error) {
@@ -414,7 +418,7 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 			awaited++
 			if _, ok := f.err.(*unencodable); !ok && time.Since(f.began) >= origin.SlowFailure {
 				if slowFailures++; slowFailures == 2 {
-					return loadFailed(describe(f.err), 0)
+					return loadFailed(&driver.LoadFailure{Error: describe(f.err), ErrorKind: f.kind})
 				}
 			}
 		}
@@ -446,7 +450,7 @@ func (l load) isRefused(askedAt time.Time) bool {
 func (l load) stopWaiting(ctx context.Context) outcome {
 	switch err := l.interrupted(ctx); {
 	case l.heldBack != nil:
-		busy := loadError("ORIGIN_BUSY", "the key's load was held back: "+l.heldBack.Error, l.heldBack.RetryAfterMs)
+		busy := loadError("ORIGIN_BUSY", "the key's load was held back: ", l.heldBack)
 		if err != nil {
 			busy = fmt.Errorf("%w (%w)", err, busy)
 		}

@@ -132,7 +132,7 @@ def _names(error: BaseException) -> list[str]:
 
 def _recognize(error: BaseException) -> ErrorKind | None:
     if isinstance(error, LoadFailed | Unavailable | DeadlineExceeded | Overloaded):
-        return OUTAGE
+        return OTHER if error.metadata.get("error_kind") == "OTHER" else OUTAGE
     names = _names(error)
     for name in names:
         if name in _CLASSES:

@@ -337,6 +337,7 @@ class LoadFailure(_message.Message):
     RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     MAY_WAIT_FIELD_NUMBER: _builtins.int
     QUEUE_STANDS_FIELD_NUMBER: _builtins.int
+    ERROR_KIND_FIELD_NUMBER: _builtins.int
     error: _builtins.str
     """The error that the loader passed to ReleaseLease."""
     retry_after_ms: _builtins.int
@@ -347,6 +348,8 @@ class LoadFailure(_message.Message):
     """
     queue_stands: _builtins.bool
     """True: the queue for a place is long and has lasted. A caller that holds a thread should fail instead of joining it."""
+    error_kind: _cache_pb2.ErrorKind.ValueType
+    """OTHER: `error` was released as that kind. Unspecified: an outage, which includes every load that is held back."""
     def __init__(
         self,
         *,
@@ -354,10 +357,11 @@ class LoadFailure(_message.Message):
         retry_after_ms: _builtins.int = ...,
         may_wait: _builtins.bool = ...,
         queue_stands: _builtins.bool = ...,
+        error_kind: _cache_pb2.ErrorKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "may_wait", b"may_wait", "queue_stands", b"queue_stands", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "error_kind", b"error_kind", "may_wait", b"may_wait", "queue_stands", b"queue_stands", "retry_after_ms", b"retry_after_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -408,7 +408,8 @@ class Leases:
             return None
         if invalidations.flushed_by(key, past.tags, past.version):
             return None
-        return LoadFailure(past.reason, left_ms)
+        kind = ErrorKind.OUTAGE if past.is_outage else ErrorKind.OTHER
+        return LoadFailure(past.reason, left_ms, error_kind=kind)
 
     def renew(self, key: str, token: bytes, lease_ms: int, permit_ms: int = 0) -> bool:
         """Extends the lease to `lease_ms` from now. Returns False if it is void, or has been passed on."""
@@ -561,7 +562,7 @@ class Leases:
         pause_ms = 0 if load.is_void else FIRST_PAUSE_MS if past.failures == 1 else policy.retry_ms
         past.paused_until, past.version, past.tags = now + pause_ms, version_in(token), release.tags
         if past.slow_failures > 1:
-            self._record(key, past, load, error, LoadFailure(error, pause_ms))
+            self._record(key, past, load, error, LoadFailure(error, pause_ms, error_kind=release.error_kind))
         else:  # After the first slow failure, one waiting caller tries again.
             self._record(key, past, load, error, None if past.slow_failures else AwaitedLoad.FAILED)
         self.stats.failed += 1
@@ -696,11 +697,6 @@ class Leases:
         """Whether a value loaded with this token may be stored: the key was not written or removed since."""
         load = self._find(key, token)
         return load is not None and not load.is_void
-
-    def has_outage(self, key: str) -> bool:
-        """Whether the key's latest failure was an outage of its origin."""
-        past = self._unstored.rows.get(key)
-        return past is not None and past.is_outage
 
     def is_load(self, key: str, token: bytes) -> bool:
         """Whether the token's holder asks the origin, and does not only hold a mutex."""

@@ -113,7 +113,7 @@ def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
             decided.lease = _with_settling(shard, key, decided.lease, now)
         return decided
     granted = failure or _lease(shard, key, packed, outcome, now, operation.lease, operation.lease_ms, ticket)
-    if packed is not None and _serves_old_value(shard, key, outcome, granted):
+    if packed is not None and _serves_old_value(outcome, granted):
         result = _result(shard, GetOutcome.STALE, shard.compression.decompress(packed), now)
     else:
         result = _result(shard, GetOutcome.MISS, None, now)
@@ -121,12 +121,10 @@ def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
     return result
 
 
-def _serves_old_value(
-    shard: Shard, key: str, outcome: GetOutcome, granted: Lease | LoadFailure | None
-) -> bool:
+def _serves_old_value(outcome: GetOutcome, granted: Lease | LoadFailure | None) -> bool:
     """Whether a read that has found an expired entry gets it."""
     if isinstance(granted, LoadFailure):
-        return granted.may_wait or shard.leases.has_outage(key)
+        return granted.error_kind is ErrorKind.OUTAGE
     return outcome is GetOutcome.STALE
 
 
@@ -378,7 +376,7 @@ def _classify(
     lease = _lease(shard, key, packed, outcome, now, wanted, lease_ms) if wanted else None
     if packed is None or outcome is GetOutcome.HIT or outcome is GetOutcome.ABSENT:
         return outcome, packed, lease
-    if _serves_old_value(shard, key, outcome, lease):
+    if _serves_old_value(outcome, lease):
         return GetOutcome.STALE, packed, lease
     shard.store.recount_as_miss(key)
     return GetOutcome.MISS, None, lease

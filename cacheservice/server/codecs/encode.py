@@ -23,6 +23,7 @@ from cacheservice.node.operations import (
     CollectionWritten,
     Delete,
     DeleteResult,
+    ErrorKind,
     Get,
     GetResult,
     Increment,
@@ -166,6 +167,7 @@ def load_failure(failure: LoadFailure) -> driver_pb2.LoadFailure:
         retry_after_ms=failure.retry_after_ms,
         may_wait=failure.may_wait,
         queue_stands=failure.queue_stands,
+        error_kind=0 if failure.error_kind is ErrorKind.OUTAGE else int(failure.error_kind),  # type: ignore[arg-type]
     )
 
 

@@ -244,7 +244,7 @@ func (s *store) release(r *driver.ReleaseLeaseRequest) *driver.KeyResult_Release
 		case l.slowFailures == 0:
 			l.slowFailures, decision = 1, nil
 		default:
-			decision.LoadFailure = &driver.LoadFailure{Error: r.Error}
+			decision.LoadFailure = &driver.LoadFailure{Error: r.Error, ErrorKind: r.ErrorKind}
 		}
 		l.end(held, decision)
 	}

@@ -38,7 +38,8 @@ v1::ErrorKind KindOf(const grpc::Status& status) {
     case grpc::DEADLINE_EXCEEDED:
     case grpc::RESOURCE_EXHAUSTED:
       return v1::ERROR_KIND_OUTAGE;
-    case grpc::ABORTED:  // An outage if the cache has refused a nested load.
+    case grpc::ABORTED:  // An outage if the cache has refused a nested load, unless it names another kind.
+      if (status.error_details().find("error_kind") != std::string::npos) return v1::ERROR_KIND_OTHER;
       return status.error_details().find("cacheservice") != std::string::npos ? v1::ERROR_KIND_OUTAGE
                                                                               : v1::ERROR_KIND_OTHER;
     case grpc::UNKNOWN:

@@ -58,12 +58,11 @@ def kind_of(error):
 
 
 def kind_of_status(error):
+    details = dict(error.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
     match error.code().name:
         case "UNAVAILABLE" | "DEADLINE_EXCEEDED" | "RESOURCE_EXHAUSTED":
             return pb.ERROR_KIND_OUTAGE
-        case "ABORTED" if b"cacheservice" in dict(error.trailing_metadata()).get(
-            "grpc-status-details-bin", b""
-        ):
+        case "ABORTED" if b"cacheservice" in details and b"error_kind" not in details:
             return pb.ERROR_KIND_OUTAGE  # The cache has refused a nested load.
         case "UNKNOWN" | "INTERNAL" | "CANCELLED" | "ABORTED" | "DATA_LOSS":
             return pb.ERROR_KIND_OTHER

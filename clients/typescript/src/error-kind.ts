@@ -121,7 +121,9 @@ function causeOf({ name, code, cause, parent, config, driverError, nativeError, 
 function ownKind(error: Thrown): ErrorKind | undefined {
   const { name, code } = error;
   // It is from a nested call. That the cache denies it is not the origin's answer.
-  if (error instanceof CacheError) return outageIf(error instanceof LoadFailedError || isOutage(error));
+  if (error instanceof CacheError) {
+    return outageIf(error instanceof LoadFailedError ? error.metadata.error_kind !== "OTHER" : isOutage(error));
+  }
   const status = httpStatus(error);
   if (status) return status === 408 || status === 429 || status >= 500 ? OUTAGE : ANSWER;
   const isGrpc = name === "ConnectError" || (typeof code === "number" && typeof error.details === "string");

@@ -131,7 +131,7 @@ class Flight {
   callers = 0;
   /** Without a lease it stores nothing, so this aborts when the last of them has gone. */
   readonly unwanted?: AbortController;
-  end!: (outcome: { shared?: Loaded; error?: string; isAnswer?: boolean; isAbandoned?: boolean }) => void;
+  end!: (outcome: { shared?: Loaded; error?: string; kind?: pb.ErrorKind; isAbandoned?: boolean }) => void;
   readonly ended = new Promise<Parameters<Flight["end"]>[0]>((resolve) => (this.end = resolve));
 
   constructor(readonly hasLease: boolean) {
@@ -375,12 +375,12 @@ export class Loads {
       if (waitLeft(job) <= 0) return this.#stopWaiting(job);
       const outcome = await asWait(waitFor(job, flight.ended, isOverdue ? MAX_POLL_MS : flight.overdueAt - now));
       if (!outcome || outcome.isAbandoned) continue;
-      if (outcome.isAnswer) break; // Each caller gets its own.
+      if (outcome.kind === pb.ErrorKind.ANSWER) break; // Each caller gets its own.
       const { shared, error } = outcome;
       const value = job.values.tryDecode(shared?.data);
       if (shared && (value !== undefined || !shared.data)) return value;
       if (error && performance.now() - flight.began >= SLOW_FAILURE_MS && ++slowFailures === 2) {
-        throw loadFailed(driver.LoadFailure.create({ error }));
+        throw loadFailed(driver.LoadFailure.create({ error, errorKind: outcome.kind }));
       }
       awaited++;
     }
@@ -457,10 +457,7 @@ export class Loads {
     if (lease) this.#keepRenewing(job, lease, load);
     load.then(
       (loaded) => flight?.end(loaded.unencodable ? {} : { shared: loaded }),
-      (error) => {
-        const isAnswer = job.failure?.kind === pb.ErrorKind.ANSWER;
-        flight?.end({ error: describe(error), isAnswer, isAbandoned: this.#isAbandoned(job) });
-      },
+      (error) => flight?.end({ error: describe(error), kind: job.failure?.kind, isAbandoned: this.#isAbandoned(job) }),
     );
     return load;
   }
@@ -709,9 +706,9 @@ function claim(read: LeasedRead): Lease | undefined {
   return lease;
 }
 
-function loadFailed({ error, retryAfterMs, mayWait }: driver.LoadFailure): LoadFailedError {
+function loadFailed({ error, retryAfterMs, mayWait, errorKind }: driver.LoadFailure): LoadFailedError {
   return new (mayWait ? OriginBusyError : LoadFailedError)(`the value could not be loaded: ${error}`, {
-    metadata: { retry_after_ms: `${retryAfterMs}` },
+    metadata: { retry_after_ms: `${retryAfterMs}`, ...(errorKind === pb.ErrorKind.OTHER && { error_kind: "OTHER" }) },
   });
 }
 

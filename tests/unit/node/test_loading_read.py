@@ -9,7 +9,7 @@ import pytest
 
 from cacheservice.errors import DeadlineExceeded, LoadFailed, OriginBusy, Overloaded
 from cacheservice.node.loading_read import LoadingRead
-from cacheservice.node.operations import TO_LOAD, Delete, Get, GetOutcome, Release
+from cacheservice.node.operations import TO_LOAD, Delete, ErrorKind, Get, GetOutcome, Release
 from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from tests.unit.node.cluster import NAMES, Cluster, keys_owned_by
 
@@ -130,6 +130,19 @@ async def test_only_slow_failures_are_shared(cluster: Cluster, seconds: float, q
         return True
 
     assert sum(await asyncio.gather(*map(loads, NAMES * 2))) == queries
+
+
+@each_way
+@pytest.mark.parametrize(("kind", "named"), [(ErrorKind.OUTAGE, None), (ErrorKind.OTHER, "OTHER")])
+async def test_a_pause_names_the_kind_of_an_error_that_is_no_outage(
+    cluster: Cluster, via: str, kind: ErrorKind, named: str | None
+) -> None:
+    for _ in range(2):
+        [found] = await begin(cluster, via)
+        await asyncio.sleep(1)
+        await cluster.one(via, Release(KEY, found.lease.token, "failed", error_kind=kind))
+    [refusal] = await begin(cluster, via)
+    assert (type(refusal), refusal.metadata.get("error_kind")) == (LoadFailed, named)
 
 
 @each_way

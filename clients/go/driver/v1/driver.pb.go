@@ -505,7 +505,9 @@ type LoadFailure struct {
 	// Waiting callers get leases in turn. retry_after_ms is the time after which to ask again.
 	MayWait bool `protobuf:"varint,3,opt,name=may_wait,json=mayWait,proto3" json:"may_wait,omitempty"`
 	// True: the queue for a place is long and has lasted. A caller that holds a thread should fail instead of joining it.
-	QueueStands   bool `protobuf:"varint,4,opt,name=queue_stands,json=queueStands,proto3" json:"queue_stands,omitempty"`
+	QueueStands bool `protobuf:"varint,4,opt,name=queue_stands,json=queueStands,proto3" json:"queue_stands,omitempty"`
+	// OTHER: `error` was released as that kind. Unspecified: an outage, which includes every load that is held back.
+	ErrorKind     v1.ErrorKind `protobuf:"varint,5,opt,name=error_kind,json=errorKind,proto3,enum=cacheservice.v1.ErrorKind" json:"error_kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -566,6 +568,13 @@ func (x *LoadFailure) GetQueueStands() bool {
 		return x.QueueStands
 	}
 	return false
+}
+
+func (x *LoadFailure) GetErrorKind() v1.ErrorKind {
+	if x != nil {
+		return x.ErrorKind
+	}
+	return v1.ErrorKind(0)
 }
 
 // Extends cacheservice.v1.GetRequest.
@@ -7137,12 +7146,14 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\vcannot_wait\x18\v \x01(\bR\n" +
 	"cannotWait\x12!\n" +
 	"\fneeds_permit\x18\f \x01(\bR\vneedsPermit\x12!\n" +
-	"\fwaiting_node\x18\r \x01(\tR\vwaitingNode\"\x87\x01\n" +
+	"\fwaiting_node\x18\r \x01(\tR\vwaitingNode\"\xc2\x01\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +
 	"\bmay_wait\x18\x03 \x01(\bR\amayWait\x12!\n" +
-	"\fqueue_stands\x18\x04 \x01(\bR\vqueueStands\"\xc9\x02\n" +
+	"\fqueue_stands\x18\x04 \x01(\bR\vqueueStands\x129\n" +
+	"\n" +
+	"error_kind\x18\x05 \x01(\x0e2\x1a.cacheservice.v1.ErrorKindR\terrorKind\"\xc9\x02\n" +
 	"\n" +
 	"GetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12(\n" +
@@ -7865,11 +7876,11 @@ var file_cacheservice_driver_v1_driver_proto_goTypes = []any{
 	(*CollectionResult)(nil),              // 71: cacheservice.driver.v1.CollectionResult
 	nil,                                   // 72: cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
 	nil,                                   // 73: cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
-	(v1.ReadPreference)(0),                // 74: cacheservice.v1.ReadPreference
-	(v1.GetOutcome)(0),                    // 75: cacheservice.v1.GetOutcome
-	(*v1.Attempt)(nil),                    // 76: cacheservice.v1.Attempt
-	(v1.SetOutcome)(0),                    // 77: cacheservice.v1.SetOutcome
-	(v1.ErrorKind)(0),                     // 78: cacheservice.v1.ErrorKind
+	(v1.ErrorKind)(0),                     // 74: cacheservice.v1.ErrorKind
+	(v1.ReadPreference)(0),                // 75: cacheservice.v1.ReadPreference
+	(v1.GetOutcome)(0),                    // 76: cacheservice.v1.GetOutcome
+	(*v1.Attempt)(nil),                    // 77: cacheservice.v1.Attempt
+	(v1.SetOutcome)(0),                    // 78: cacheservice.v1.SetOutcome
 	(v1.ReleaseLeaseOutcome)(0),           // 79: cacheservice.v1.ReleaseLeaseOutcome
 	(*status.Status)(nil),                 // 80: google.rpc.Status
 	(*v1.TouchRequest)(nil),               // 81: cacheservice.v1.TouchRequest
@@ -7913,178 +7924,179 @@ var file_cacheservice_driver_v1_driver_proto_goTypes = []any{
 	(*v1.ScanRequest)(nil),                // 119: cacheservice.v1.ScanRequest
 }
 var file_cacheservice_driver_v1_driver_proto_depIdxs = []int32{
-	74,  // 0: cacheservice.driver.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 1: cacheservice.driver.v1.GetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	75,  // 2: cacheservice.driver.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	0,   // 3: cacheservice.driver.v1.GetResponse.awaited_load:type_name -> cacheservice.driver.v1.AwaitedLoad
-	5,   // 4: cacheservice.driver.v1.GetResponse.load_failure:type_name -> cacheservice.driver.v1.LoadFailure
-	76,  // 5: cacheservice.driver.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	9,   // 6: cacheservice.driver.v1.SetRequest.upload:type_name -> cacheservice.driver.v1.Upload
-	77,  // 7: cacheservice.driver.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
-	1,   // 8: cacheservice.driver.v1.SetResponse.reason:type_name -> cacheservice.driver.v1.NotStoredReason
-	78,  // 9: cacheservice.driver.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
-	12,  // 10: cacheservice.driver.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.driver.v1.Verification
-	79,  // 11: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	7,   // 12: cacheservice.driver.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.driver.v1.GetResponse
-	14,  // 13: cacheservice.driver.v1.RenewLeasesRequest.leases:type_name -> cacheservice.driver.v1.HeldLease
-	76,  // 14: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,   // 15: cacheservice.driver.v1.DeleteRequest.cause:type_name -> cacheservice.driver.v1.DeleteCause
-	74,  // 16: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 17: cacheservice.driver.v1.BatchGetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	7,   // 18: cacheservice.driver.v1.GetResult.response:type_name -> cacheservice.driver.v1.GetResponse
-	80,  // 19: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
-	19,  // 20: cacheservice.driver.v1.BatchGetResponse.results:type_name -> cacheservice.driver.v1.GetResult
-	8,   // 21: cacheservice.driver.v1.BatchSetRequest.requests:type_name -> cacheservice.driver.v1.SetRequest
-	10,  // 22: cacheservice.driver.v1.SetResult.response:type_name -> cacheservice.driver.v1.SetResponse
-	80,  // 23: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
-	22,  // 24: cacheservice.driver.v1.BatchSetResponse.results:type_name -> cacheservice.driver.v1.SetResult
-	74,  // 25: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 26: cacheservice.driver.v1.GetColumns.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	6,   // 27: cacheservice.driver.v1.KeyOperation.get:type_name -> cacheservice.driver.v1.GetRequest
-	8,   // 28: cacheservice.driver.v1.KeyOperation.set:type_name -> cacheservice.driver.v1.SetRequest
-	17,  // 29: cacheservice.driver.v1.KeyOperation.delete:type_name -> cacheservice.driver.v1.DeleteRequest
-	81,  // 30: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	82,  // 31: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	11,  // 32: cacheservice.driver.v1.KeyOperation.release:type_name -> cacheservice.driver.v1.ReleaseLeaseRequest
-	14,  // 33: cacheservice.driver.v1.KeyOperation.renew:type_name -> cacheservice.driver.v1.HeldLease
-	70,  // 34: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
-	83,  // 35: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	53,  // 36: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
-	27,  // 37: cacheservice.driver.v1.KeyOperations.operations:type_name -> cacheservice.driver.v1.KeyOperation
-	3,   // 38: cacheservice.driver.v1.FlatRequest.kind:type_name -> cacheservice.driver.v1.FlatKind
-	24,  // 39: cacheservice.driver.v1.ExchangeRequest.get:type_name -> cacheservice.driver.v1.GetColumns
-	25,  // 40: cacheservice.driver.v1.ExchangeRequest.set:type_name -> cacheservice.driver.v1.SetColumns
-	26,  // 41: cacheservice.driver.v1.ExchangeRequest.delete:type_name -> cacheservice.driver.v1.DeleteColumns
-	28,  // 42: cacheservice.driver.v1.ExchangeRequest.operations:type_name -> cacheservice.driver.v1.KeyOperations
-	29,  // 43: cacheservice.driver.v1.ExchangeRequest.flat:type_name -> cacheservice.driver.v1.FlatRequest
-	42,  // 44: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
-	31,  // 45: cacheservice.driver.v1.ExchangeRequest.more:type_name -> cacheservice.driver.v1.ExchangeRequest
-	76,  // 46: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	75,  // 47: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	33,  // 48: cacheservice.driver.v1.GetResultColumns.leases:type_name -> cacheservice.driver.v1.LeaseAt
-	35,  // 49: cacheservice.driver.v1.GetResultColumns.load_failures:type_name -> cacheservice.driver.v1.LoadFailureAt
-	34,  // 50: cacheservice.driver.v1.GetResultColumns.tickets:type_name -> cacheservice.driver.v1.TicketAt
-	5,   // 51: cacheservice.driver.v1.LoadFailureAt.failure:type_name -> cacheservice.driver.v1.LoadFailure
-	84,  // 52: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	7,   // 53: cacheservice.driver.v1.KeyResult.get:type_name -> cacheservice.driver.v1.GetResponse
-	10,  // 54: cacheservice.driver.v1.KeyResult.set:type_name -> cacheservice.driver.v1.SetResponse
-	85,  // 55: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	86,  // 56: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	87,  // 57: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	13,  // 58: cacheservice.driver.v1.KeyResult.release:type_name -> cacheservice.driver.v1.ReleaseLeaseResponse
-	71,  // 59: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
-	88,  // 60: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	54,  // 61: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
-	38,  // 62: cacheservice.driver.v1.KeyResults.results:type_name -> cacheservice.driver.v1.KeyResult
-	80,  // 63: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
-	32,  // 64: cacheservice.driver.v1.ExchangeResponse.get:type_name -> cacheservice.driver.v1.GetResultColumns
-	36,  // 65: cacheservice.driver.v1.ExchangeResponse.set:type_name -> cacheservice.driver.v1.SetResultColumns
-	37,  // 66: cacheservice.driver.v1.ExchangeResponse.delete:type_name -> cacheservice.driver.v1.DeleteResultColumns
-	39,  // 67: cacheservice.driver.v1.ExchangeResponse.operations:type_name -> cacheservice.driver.v1.KeyResults
-	30,  // 68: cacheservice.driver.v1.ExchangeResponse.flat:type_name -> cacheservice.driver.v1.FlatResponse
-	43,  // 69: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
-	40,  // 70: cacheservice.driver.v1.ExchangeResponse.errors:type_name -> cacheservice.driver.v1.ExchangeError
-	80,  // 71: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	44,  // 72: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
-	72,  // 73: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
-	89,  // 74: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	90,  // 75: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	91,  // 76: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	73,  // 77: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
-	49,  // 78: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
-	47,  // 79: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
-	51,  // 80: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
-	49,  // 81: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
-	92,  // 82: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
-	93,  // 83: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
-	94,  // 84: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
-	55,  // 85: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	95,  // 86: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
-	55,  // 87: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	96,  // 88: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
-	55,  // 89: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	97,  // 90: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
-	98,  // 91: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
-	55,  // 92: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	55,  // 93: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	55,  // 94: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	99,  // 95: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
-	100, // 96: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
-	101, // 97: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
-	56,  // 98: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
-	58,  // 99: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
-	102, // 100: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
-	60,  // 101: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
-	103, // 102: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
-	104, // 103: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
-	105, // 104: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
-	62,  // 105: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
-	64,  // 106: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
-	106, // 107: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
-	107, // 108: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
-	66,  // 109: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
-	68,  // 110: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
-	108, // 111: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
-	109, // 112: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
-	110, // 113: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
-	111, // 114: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
-	57,  // 115: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
-	59,  // 116: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
-	112, // 117: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
-	61,  // 118: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
-	113, // 119: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
-	114, // 120: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
-	115, // 121: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
-	63,  // 122: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
-	65,  // 123: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
-	116, // 124: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
-	117, // 125: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
-	67,  // 126: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
-	69,  // 127: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
-	118, // 128: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
-	31,  // 129: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
-	15,  // 130: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
-	53,  // 131: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
-	50,  // 132: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
-	6,   // 133: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
-	8,   // 134: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
-	17,  // 135: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
-	11,  // 136: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
-	18,  // 137: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
-	21,  // 138: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
-	119, // 139: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
-	45,  // 140: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
-	62,  // 141: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
-	56,  // 142: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
-	58,  // 143: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
-	60,  // 144: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
-	64,  // 145: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
-	66,  // 146: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
-	68,  // 147: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
-	41,  // 148: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
-	16,  // 149: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
-	54,  // 150: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
-	52,  // 151: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
-	7,   // 152: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
-	10,  // 153: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
-	85,  // 154: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	13,  // 155: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
-	20,  // 156: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
-	23,  // 157: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
-	48,  // 158: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
-	46,  // 159: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
-	63,  // 160: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
-	57,  // 161: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
-	59,  // 162: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
-	61,  // 163: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
-	65,  // 164: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
-	67,  // 165: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
-	69,  // 166: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
-	148, // [148:167] is the sub-list for method output_type
-	129, // [129:148] is the sub-list for method input_type
-	129, // [129:129] is the sub-list for extension type_name
-	129, // [129:129] is the sub-list for extension extendee
-	0,   // [0:129] is the sub-list for field type_name
+	74,  // 0: cacheservice.driver.v1.LoadFailure.error_kind:type_name -> cacheservice.v1.ErrorKind
+	75,  // 1: cacheservice.driver.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	4,   // 2: cacheservice.driver.v1.GetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	76,  // 3: cacheservice.driver.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
+	0,   // 4: cacheservice.driver.v1.GetResponse.awaited_load:type_name -> cacheservice.driver.v1.AwaitedLoad
+	5,   // 5: cacheservice.driver.v1.GetResponse.load_failure:type_name -> cacheservice.driver.v1.LoadFailure
+	77,  // 6: cacheservice.driver.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	9,   // 7: cacheservice.driver.v1.SetRequest.upload:type_name -> cacheservice.driver.v1.Upload
+	78,  // 8: cacheservice.driver.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	1,   // 9: cacheservice.driver.v1.SetResponse.reason:type_name -> cacheservice.driver.v1.NotStoredReason
+	74,  // 10: cacheservice.driver.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
+	12,  // 11: cacheservice.driver.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.driver.v1.Verification
+	79,  // 12: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	7,   // 13: cacheservice.driver.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.driver.v1.GetResponse
+	14,  // 14: cacheservice.driver.v1.RenewLeasesRequest.leases:type_name -> cacheservice.driver.v1.HeldLease
+	77,  // 15: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,   // 16: cacheservice.driver.v1.DeleteRequest.cause:type_name -> cacheservice.driver.v1.DeleteCause
+	75,  // 17: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	4,   // 18: cacheservice.driver.v1.BatchGetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	7,   // 19: cacheservice.driver.v1.GetResult.response:type_name -> cacheservice.driver.v1.GetResponse
+	80,  // 20: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
+	19,  // 21: cacheservice.driver.v1.BatchGetResponse.results:type_name -> cacheservice.driver.v1.GetResult
+	8,   // 22: cacheservice.driver.v1.BatchSetRequest.requests:type_name -> cacheservice.driver.v1.SetRequest
+	10,  // 23: cacheservice.driver.v1.SetResult.response:type_name -> cacheservice.driver.v1.SetResponse
+	80,  // 24: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
+	22,  // 25: cacheservice.driver.v1.BatchSetResponse.results:type_name -> cacheservice.driver.v1.SetResult
+	75,  // 26: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
+	4,   // 27: cacheservice.driver.v1.GetColumns.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	6,   // 28: cacheservice.driver.v1.KeyOperation.get:type_name -> cacheservice.driver.v1.GetRequest
+	8,   // 29: cacheservice.driver.v1.KeyOperation.set:type_name -> cacheservice.driver.v1.SetRequest
+	17,  // 30: cacheservice.driver.v1.KeyOperation.delete:type_name -> cacheservice.driver.v1.DeleteRequest
+	81,  // 31: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	82,  // 32: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	11,  // 33: cacheservice.driver.v1.KeyOperation.release:type_name -> cacheservice.driver.v1.ReleaseLeaseRequest
+	14,  // 34: cacheservice.driver.v1.KeyOperation.renew:type_name -> cacheservice.driver.v1.HeldLease
+	70,  // 35: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
+	83,  // 36: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	53,  // 37: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
+	27,  // 38: cacheservice.driver.v1.KeyOperations.operations:type_name -> cacheservice.driver.v1.KeyOperation
+	3,   // 39: cacheservice.driver.v1.FlatRequest.kind:type_name -> cacheservice.driver.v1.FlatKind
+	24,  // 40: cacheservice.driver.v1.ExchangeRequest.get:type_name -> cacheservice.driver.v1.GetColumns
+	25,  // 41: cacheservice.driver.v1.ExchangeRequest.set:type_name -> cacheservice.driver.v1.SetColumns
+	26,  // 42: cacheservice.driver.v1.ExchangeRequest.delete:type_name -> cacheservice.driver.v1.DeleteColumns
+	28,  // 43: cacheservice.driver.v1.ExchangeRequest.operations:type_name -> cacheservice.driver.v1.KeyOperations
+	29,  // 44: cacheservice.driver.v1.ExchangeRequest.flat:type_name -> cacheservice.driver.v1.FlatRequest
+	42,  // 45: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
+	31,  // 46: cacheservice.driver.v1.ExchangeRequest.more:type_name -> cacheservice.driver.v1.ExchangeRequest
+	77,  // 47: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	76,  // 48: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	33,  // 49: cacheservice.driver.v1.GetResultColumns.leases:type_name -> cacheservice.driver.v1.LeaseAt
+	35,  // 50: cacheservice.driver.v1.GetResultColumns.load_failures:type_name -> cacheservice.driver.v1.LoadFailureAt
+	34,  // 51: cacheservice.driver.v1.GetResultColumns.tickets:type_name -> cacheservice.driver.v1.TicketAt
+	5,   // 52: cacheservice.driver.v1.LoadFailureAt.failure:type_name -> cacheservice.driver.v1.LoadFailure
+	84,  // 53: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	7,   // 54: cacheservice.driver.v1.KeyResult.get:type_name -> cacheservice.driver.v1.GetResponse
+	10,  // 55: cacheservice.driver.v1.KeyResult.set:type_name -> cacheservice.driver.v1.SetResponse
+	85,  // 56: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	86,  // 57: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	87,  // 58: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	13,  // 59: cacheservice.driver.v1.KeyResult.release:type_name -> cacheservice.driver.v1.ReleaseLeaseResponse
+	71,  // 60: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
+	88,  // 61: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	54,  // 62: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
+	38,  // 63: cacheservice.driver.v1.KeyResults.results:type_name -> cacheservice.driver.v1.KeyResult
+	80,  // 64: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
+	32,  // 65: cacheservice.driver.v1.ExchangeResponse.get:type_name -> cacheservice.driver.v1.GetResultColumns
+	36,  // 66: cacheservice.driver.v1.ExchangeResponse.set:type_name -> cacheservice.driver.v1.SetResultColumns
+	37,  // 67: cacheservice.driver.v1.ExchangeResponse.delete:type_name -> cacheservice.driver.v1.DeleteResultColumns
+	39,  // 68: cacheservice.driver.v1.ExchangeResponse.operations:type_name -> cacheservice.driver.v1.KeyResults
+	30,  // 69: cacheservice.driver.v1.ExchangeResponse.flat:type_name -> cacheservice.driver.v1.FlatResponse
+	43,  // 70: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
+	40,  // 71: cacheservice.driver.v1.ExchangeResponse.errors:type_name -> cacheservice.driver.v1.ExchangeError
+	80,  // 72: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	44,  // 73: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
+	72,  // 74: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
+	89,  // 75: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	90,  // 76: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	91,  // 77: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	73,  // 78: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
+	49,  // 79: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
+	47,  // 80: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
+	51,  // 81: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
+	49,  // 82: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
+	92,  // 83: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
+	93,  // 84: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
+	94,  // 85: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
+	55,  // 86: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	95,  // 87: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
+	55,  // 88: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	96,  // 89: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
+	55,  // 90: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	97,  // 91: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
+	98,  // 92: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
+	55,  // 93: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	55,  // 94: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	55,  // 95: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	99,  // 96: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
+	100, // 97: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
+	101, // 98: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
+	56,  // 99: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
+	58,  // 100: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
+	102, // 101: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
+	60,  // 102: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
+	103, // 103: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
+	104, // 104: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
+	105, // 105: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
+	62,  // 106: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
+	64,  // 107: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
+	106, // 108: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
+	107, // 109: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
+	66,  // 110: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
+	68,  // 111: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
+	108, // 112: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
+	109, // 113: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
+	110, // 114: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
+	111, // 115: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
+	57,  // 116: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
+	59,  // 117: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
+	112, // 118: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
+	61,  // 119: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
+	113, // 120: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
+	114, // 121: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
+	115, // 122: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
+	63,  // 123: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
+	65,  // 124: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
+	116, // 125: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
+	117, // 126: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
+	67,  // 127: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
+	69,  // 128: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
+	118, // 129: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
+	31,  // 130: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
+	15,  // 131: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
+	53,  // 132: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
+	50,  // 133: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
+	6,   // 134: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
+	8,   // 135: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
+	17,  // 136: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
+	11,  // 137: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
+	18,  // 138: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
+	21,  // 139: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
+	119, // 140: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
+	45,  // 141: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
+	62,  // 142: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
+	56,  // 143: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
+	58,  // 144: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
+	60,  // 145: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
+	64,  // 146: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
+	66,  // 147: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
+	68,  // 148: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
+	41,  // 149: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
+	16,  // 150: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
+	54,  // 151: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
+	52,  // 152: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
+	7,   // 153: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
+	10,  // 154: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
+	85,  // 155: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	13,  // 156: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
+	20,  // 157: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
+	23,  // 158: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
+	48,  // 159: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
+	46,  // 160: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
+	63,  // 161: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
+	57,  // 162: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
+	59,  // 163: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
+	61,  // 164: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
+	65,  // 165: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
+	67,  // 166: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
+	69,  // 167: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
+	149, // [149:168] is the sub-list for method output_type
+	130, // [130:149] is the sub-list for method input_type
+	130, // [130:130] is the sub-list for extension type_name
+	130, // [130:130] is the sub-list for extension extendee
+	0,   // [0:130] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_driver_v1_driver_proto_init() }

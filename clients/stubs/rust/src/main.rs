@@ -103,10 +103,11 @@ fn kind_of(error: &(dyn std::error::Error + 'static)) -> ErrorKind {
 
 fn kind_of_status(status: &Status) -> ErrorKind {
     use tonic::Code::*;
-    let is_from_cache = String::from_utf8_lossy(status.details()).contains("cacheservice");
+    let details = String::from_utf8_lossy(status.details());
+    let is_cache_outage = details.contains("cacheservice") && !details.contains("error_kind");
     match status.code() {
         Unavailable | DeadlineExceeded | ResourceExhausted => ErrorKind::Outage,
-        Aborted if is_from_cache => ErrorKind::Outage, // It has refused a nested load.
+        Aborted if is_cache_outage => ErrorKind::Outage, // It has refused a nested load.
         Unknown | Internal | Cancelled | Aborted | DataLoss => ErrorKind::Other,
         _ => ErrorKind::Answer,
     }

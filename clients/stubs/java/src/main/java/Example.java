@@ -101,8 +101,9 @@ public class Example {
   static ErrorKind kindOfStatus(Throwable error) {
     return switch (Status.fromThrowable(error).getCode()) {
       case UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED -> ErrorKind.ERROR_KIND_OUTAGE;
-      case ABORTED -> // An outage if the cache has refused a nested load.
+      case ABORTED -> // An outage if the cache has refused a nested load, unless it names another kind.
           String.valueOf(StatusProto.fromThrowable(error).getDetailsList()).contains("cacheservice")
+                  && !String.valueOf(StatusProto.fromThrowable(error).getDetailsList()).contains("error_kind")
               ? ErrorKind.ERROR_KIND_OUTAGE : ErrorKind.ERROR_KIND_OTHER;
       case UNKNOWN, INTERNAL, CANCELLED, DATA_LOSS -> ErrorKind.ERROR_KIND_OTHER;
       default -> ErrorKind.ERROR_KIND_ANSWER;

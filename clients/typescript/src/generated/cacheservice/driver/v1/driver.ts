@@ -138,6 +138,7 @@ export interface LoadFailure {
   retryAfterMs: number;
   mayWait: boolean;
   queueStands: boolean;
+  errorKind: ErrorKind;
 }
 
 export interface GetRequest {
@@ -938,7 +939,7 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
 };
 
 function createBaseLoadFailure(): LoadFailure {
-  return { error: "", retryAfterMs: 0, mayWait: false, queueStands: false };
+  return { error: "", retryAfterMs: 0, mayWait: false, queueStands: false, errorKind: 0 };
 }
 
 export const LoadFailure: MessageFns<LoadFailure> = {
@@ -954,6 +955,9 @@ export const LoadFailure: MessageFns<LoadFailure> = {
     }
     if (message.queueStands !== false) {
       writer.uint32(32).bool(message.queueStands);
+    }
+    if (message.errorKind !== 0) {
+      writer.uint32(40).int32(message.errorKind);
     }
     return writer;
   },
@@ -1003,6 +1007,14 @@ export const LoadFailure: MessageFns<LoadFailure> = {
             message.queueStands = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.errorKind = reader.int32() as any;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1024,6 +1036,7 @@ export const LoadFailure: MessageFns<LoadFailure> = {
     message.retryAfterMs = object.retryAfterMs ?? 0;
     message.mayWait = object.mayWait ?? false;
     message.queueStands = object.queueStands ?? false;
+    message.errorKind = object.errorKind ?? 0;
     return message;
   },
 };
