@@ -131,9 +131,10 @@ class ResponseCache:
         """Decorator that caches a route's responses for `ttl` seconds. It goes below the route's decorator.
 
         One request across all processes computes a missing response, while the others wait for it. For
-        `stale` seconds more they get the old one meanwhile, and for `stale_if_error` seconds if the route
-        fails with an exception, or the status 408, 429 or 5xx. Any other 4xx is never replaced. Middleware
-        and dependencies run for every request.
+        `stale` seconds more they get the old one meanwhile, and for `stale_if_error` seconds during an
+        outage, such as a timeout or the status 408, 429 or 5xx. If you pass `stale_if_error`, an unknown
+        exception counts as one too. Any other 4xx is never replaced. Middleware and dependencies run for
+        every request.
 
         Requests get the same response only if they agree in URL, headers and client address, except for
         `ignore_headers`. Requests with Authorization, Cookie or a request id bypass the cache.

@@ -89,8 +89,8 @@ export interface IncrementOptions extends CallOptions {
 
 export interface LoadOptions extends WriteOptions {
   /**
-   * How long after `ttlMs` the entry is returned if its loader fails. Unlike the namespace's setting, it covers not only
-   * outages, but every error that is not the application's answer.
+   * How long after `ttlMs` the entry is returned during an outage. Unlike the namespace's setting, it also covers
+   * every other error that is not the application's answer.
    */
   staleIfErrorMs?: number;
   /** How long to remember that the origin has no value; by default the namespace's absent_ttl_seconds. */
