@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import StreamReader, StreamWriter
-from collections.abc import AsyncIterator, Awaitable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 
 from clients.conformance.adapter import WAIT_SECONDS
 
@@ -35,6 +35,19 @@ class Proxy:
 
     def __init__(self) -> None:
         self._wanted: dict[bytes, asyncio.Future[Connection]] = {}
+        self._clients: set[StreamWriter] = set()
+        self._is_severed = False
+
+    @contextmanager
+    def severed(self) -> Iterator[None]:
+        """Breaks all connections, and each new one until the block ends."""
+        self._is_severed = True
+        for client in self._clients:
+            client.transport.abort()
+        try:
+            yield
+        finally:
+            self._is_severed = False
 
     def intercept(self, text: str) -> Awaitable[Connection]:
         """Intercepts the next connection on which a client sends the text."""
@@ -46,8 +59,13 @@ class Proxy:
         tasks: list[asyncio.Task[None]] = []
 
         def accept(requests: StreamReader, client: StreamWriter) -> None:
+            if self._is_severed:
+                client.transport.abort()
+                return
+            self._clients.add(client)
             tasks.append(asyncio.create_task(self._serve(requests, client, node_port)))
             tasks[-1].add_done_callback(lambda _: client.transport.abort())
+            tasks[-1].add_done_callback(lambda _: self._clients.discard(client))
 
         server = await asyncio.start_server(accept, host, port)
         try:

@@ -13,7 +13,8 @@ from cacheservice import Client
 from cacheservice.client.loading.load import SLOW_FAILURE_SECONDS
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.testing import LocalCluster, free_port
-from clients.conformance.adapter import Adapter, Call, CallError
+from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError
+from clients.conformance.proxy import Proxy
 from clients.conformance.stored import HOUR_MS, take_lease, until_stored
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
@@ -111,6 +112,23 @@ async def test_an_answer_in_the_background_ends_the_stale_value(
     await expire(client, raw, key, stale_ms=HOUR_MS)
     assert await fail(client, key, ANSWER, background=True) == OLD
     await until_stored(raw, key, "MISS")
+
+
+async def test_an_answer_is_repeated_if_its_release_fails(adapter: Adapter, key: str) -> None:
+    proxy, front, back = Proxy(), free_port(), free_port()
+    async with (
+        proxy.listening("127.0.0.1", front, back),
+        LocalCluster(listen=f"127.0.0.1:{back}", advertise=f"127.0.0.1:{front}"),
+        Client(f"127.0.0.1:{back}", routing="proxy", timeout=WAIT_SECONDS) as raw,
+        adapter.opened(f"127.0.0.1:{front}", timeout_ms=2_000) as client,
+    ):
+        await expire(client, raw, key, stale_ms=HOUR_MS)
+        call = client("get_or_load", key=key)
+        await client.next_load()
+        with proxy.severed():
+            await end_with(client, call.id, ANSWER)
+            assert await result_of(call) == ERROR
+        await until_stored(raw, key, "MISS")
 
 
 @pytest.mark.parametrize(("kind", "result"), [(OUTAGE, 1), (ANSWER, ERROR), (OTHER, 1)])

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -108,9 +109,23 @@ func (c *cluster) release(ctx context.Context, key string, token []byte) {
 	c.sendRelease(ctx, &driver.ReleaseLeaseRequest{Key: key, LeaseToken: token})
 }
 
-// sendRelease returns nil if the call fails.
+// answerPauses come before the repeats of a release that reports an answer.
+var answerPauses = []time.Duration{100 * time.Millisecond, 500 * time.Millisecond, 2 * time.Second, 5 * time.Second}
+
+// sendRelease returns nil if the call fails. It then repeats an answer in the background, because a node that has missed
+// it would serve the old value in the next outage.
 func (c *cluster) sendRelease(ctx context.Context, request *driver.ReleaseLeaseRequest) *driver.ReleaseLeaseResponse {
-	result, _ := c.run(ctx, &call{key: request.Key, operation: &driver.KeyOperation{Operation: &driver.KeyOperation_Release{Release: request}}})
+	operation := &driver.KeyOperation{Operation: &driver.KeyOperation_Release{Release: request}}
+	result, err := c.run(ctx, &call{key: request.Key, operation: operation})
+	if request.ErrorKind == answerError && isOutage(err) {
+		go func() {
+			for _, pause := range answerPauses {
+				if !sleep(c.life, pause) || !isOutage(c.execute(ctx, &call{key: request.Key, operation: operation})) {
+					return
+				}
+			}
+		}()
+	}
 	return result.GetRelease()
 }
 

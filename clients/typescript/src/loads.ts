@@ -37,6 +37,7 @@ const FIRST_RENEWAL_MS = 250;
 const MAX_RENEWAL_PAUSE_MS = 750;
 /** For which a node keeps a load's permit after a renewal, so that a process that ends loses it. */
 const PERMIT_MS = 2500;
+const ANSWER_PAUSES_MS = [100, 500, 2000, 5000];
 const MAX_ERROR_BYTES = 1024;
 /** The result of a caller that has got no place in an outage. */
 const HELD_BACK = Symbol();
@@ -641,9 +642,21 @@ export class Loads {
     const waitedMs = Math.floor(waited?.ms ?? 0);
     const kept = stillLoading && { stillLoading, permitMs: PERMIT_MS };
     const release = driver.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, waitedMs, ...kept, ...failure });
-    const result = await this.router.operation(key, { release }, Effect.None).catch(() => undefined);
+    const result = await this.router.operation(key, { release }, Effect.None).catch((error) => {
+      if (release.errorKind === pb.ErrorKind.ANSWER && isOutage(error)) this.#repeatAnswer(release, 0);
+    });
     if (stillLoading) void loading.then(() => this.router.onUnwantedLease(key, lease.token, { waitedMs }));
     return result?.release;
+  }
+
+  /** A node that has missed an answer would serve the old value in the next outage. */
+  #repeatAnswer(release: driver.ReleaseLeaseRequest, repeats: number): void {
+    if (this.closed.aborted || repeats === ANSWER_PAUSES_MS.length) return;
+    const repeat = () =>
+      this.router.operation(release.key, { release }, Effect.None).catch((error) => {
+        if (isOutage(error)) this.#repeatAnswer(release, repeats + 1);
+      });
+    setTimeout(repeat, ANSWER_PAUSES_MS[repeats]).unref();
   }
 
   #report(message: string, cause: unknown): void {
