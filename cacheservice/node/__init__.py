@@ -14,6 +14,7 @@ The modules here use these words, in addition to those of ARCHITECTURE.md:
 - handoff: the transfer of entries to their owners in the *target ring*, after nodes have joined or left.
 - reservation: keeps the places of *absentees*, which are silent or restart. *Stand-ins* get their writes, and
   handoffs are *partial*: they move only *retained* entries, which may exist nowhere else.
+- stray: a copy on a node that does not receive its key's writes. See `Ownership.stray_below`.
 - volatile, durable, strict: the `Guarantee` of default keys, of keys with `journal = "write"`, and of strict
   keys.
 - side: the nodes that can reach each other during a network partition. A side without a majority *lists* the

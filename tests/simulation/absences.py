@@ -127,9 +127,15 @@ class Site:
 
 
 def on_site(
-    story: Callable[[Site], Awaitable[None]], nodes: int = 3, seed: int = 0, workers: int = 1, zones: int = 1
+    story: Callable[[Site], Awaitable[None]],
+    nodes: int = 3,
+    seed: int = 0,
+    workers: int = 1,
+    zones: int = 1,
+    max_bytes: int = 1 << 30,
+    shared: Sequence[str] = ("job",),
 ) -> None:
-    """Runs the story on a filled cluster with disks."""
+    """Runs the story on a filled cluster with disks. The `shared` namespaces have a share each."""
 
     async def once() -> None:
         world = World(
@@ -138,10 +144,11 @@ def on_site(
             8,
             500,
             zones,
+            max_bytes,
             workers=workers,
             namespaces=NAMESPACES,
             has_disks=True,
-            shares={"job": 0.1},
+            shares=dict.fromkeys(shared, 0.1),
         )
         try:
             await world.until_whole(20)

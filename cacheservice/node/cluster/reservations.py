@@ -12,7 +12,8 @@ Elasticsearch's delayed allocation has the same purpose. The rules, as in tests/
 3. If nodes of one other failure domain are lost, a full handoff begins. The lists go on if the survivors have
    every key in theirs, so that the absentees can give back the entries that are unchanged.
 4. Anything else ends the reservation, and a full handoff follows: time is up, a list is incomplete, a node
-   drains, the ring changes before any loss, the sides of a partition merge, or an absentee is forgotten.
+   drains, the ring changes before any loss, the sides of a partition merge, an absentee is forgotten, or the
+   nodes differ in which entries they retain.
 
 For example, n1 and n2 own a key, and n1 restarts:
 

@@ -1,8 +1,9 @@
 """Brings the owners in the target ring up to date, while the present primaries keep serving.
 
 A key's primary sends its entry; other holders do only if all up-to-date copies are lost. A node that may have
-missed writes drops every entry that differs from the primary's. When all nodes are done, a new term makes the
-target ring the present one, and each node drops the entries that it no longer owns.
+missed writes drops every entry that differs from the primary's, and so does any node with the entries of keys
+that it has not owned so far. When all nodes are done, a new term makes the target ring the present one, and
+each node drops the entries that it no longer owns.
 
 Writes go to the new owners from the first term of a handoff on, so only the entries of that moment have to be
 sent. One walk marks those that have a receiver, in a large cluster few. So each is visited once, although
@@ -151,6 +152,8 @@ class Handoff:
         self._on_progress = on_progress
         self._purged = 0
         """The last `Configuration.full_handoff` after which this node has dropped all unowned entries."""
+        self._has_missed_no_write = False
+        """Whether the handoff needs no walk to verify, because `_select` meets the few entries in doubt."""
         self._passes_done = 0
         self._has_selected = False
         self._position = 0
@@ -169,8 +172,10 @@ class Handoff:
             if self.has_unowned:  # This node may own some of these keys again.
                 self._ownership.stale_below = current.first_version
             self.has_unowned |= before.is_moving and before.target != current.target
-            if before.is_placed and self._ownership.joined and not self._ownership.stale_below:
-                self.verified = current.handoff  # This node has missed no write.
+            is_member = self._ownership.joined > 0
+            self._has_missed_no_write = before.is_placed and is_member and not self._ownership.stale_below
+            if self._has_missed_no_write:
+                self.verified = current.handoff
             self._passes_done = self._position = self.refused = 0
             self._has_selected = False
             self.meter = HandoffMeter(self._node_id, current.handoff, self._transfer)
@@ -243,6 +248,8 @@ class Handoff:
         store = self._store(is_partial=current.is_partial)
         if not self._has_selected:
             await self._select(current.term, store)
+            if not current.is_partial:
+                self._ownership.stray_below = 0
         while self._passes_done < len(_PASSES):
             if not await self._send_marked(current.term, _PASSES[self._passes_done]):
                 for pass_ in _PASSES[self._passes_done + 1 : QUARTERS]:
@@ -261,7 +268,7 @@ class Handoff:
         self._on_progress()
 
     async def _select(self, term: int, store: Store | PartitionedStore) -> None:
-        """Marks the entries that have a receiver."""
+        """Marks the entries that have a receiver, and verifies strays unless `_purge` has done so."""
         if not self._position:
             if len(self._shard.store):
                 await asyncio.sleep(PAUSE_SECONDS)
@@ -271,6 +278,8 @@ class Handoff:
             async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
                 self._check(term)
                 self.meter.selected(selection.mark(self._moving(part)))
+            if (unverified := selection.take_unverified()) and self._has_missed_no_write:
+                await self._purge_keys(unverified, term, verifies=True)
             self._check(term)
             self._position = position
             self.meter.advanced()

@@ -93,6 +93,7 @@ class Selection:
         self._ownership = ownership
         self._mark = mark
         self._marks: dict[Holders, int] = {}
+        self._unverified: list[str] = []
 
     def mark(self, keys: list[str]) -> int:
         """Marks the keys that may have a receiver, and counts them. Others that leave lose their marks."""
@@ -105,7 +106,14 @@ class Selection:
             if mark != TAKEN:
                 self._shard.store.mark(key, mark)
                 count += mark == self._mark
+            if self._shard.node_id not in holders.in_sync:
+                self._unverified.append(key)
         return count
+
+    def take_unverified(self) -> list[str]:
+        """Returns the keys since the last call for which this node is not in sync."""
+        keys, self._unverified = self._unverified, []
+        return keys
 
     def _mark_for(self, holders: Holders) -> int:
         if holders.excluded or receivers_of(self._shard.node_id, holders):
@@ -154,7 +162,8 @@ def add_by_replica(
         holders = ownership.holders(key)
         if holders.primary == shard.node_id and not holders.excluded:
             for replica in holders.replicas:
-                if replica not in holders.stand_ins or shard.namespaces.of(key).is_retained:
+                # A stand-in, lagging or not, would keep any other entry that is not among the missed keys.
+                if replica in holders.after_hints or shard.namespaces.of(key).is_retained:
                     by_replica.setdefault(replica, []).append(key)
 
 
@@ -193,7 +202,10 @@ def not_in_sync(node_id: str, ownership: Ownership, keys: list[str]) -> list[str
     found: list[str] = []
     for key in keys:
         holders = ownership.holders(key)
-        if (holders.primary or holders.excluded) and node_id not in holders.in_line:
+        is_doubtful = node_id not in holders.in_sync and (
+            node_id not in holders.in_line or ownership.may_be_stray(key)
+        )
+        if is_doubtful and (holders.primary or holders.excluded):
             found.append(key)
     return found
 

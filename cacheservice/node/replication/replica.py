@@ -251,7 +251,7 @@ class Replica:
             # An absence leaves a tombstone with the removed entry's version, which must not verify a copy.
             for row, key in enumerate(keys):
                 holders = self._ownership.holders(key)
-                if holders.primary == self._node_id and sender not in holders.in_line:
+                if holders.primary == self._node_id and sender not in holders.in_sync:
                     versions[row] = self._shard.stored_version(key)
         if self._shard.disk.failure and all(map(self._ownership.is_primary, keys)):
             return versions  # The sender only verifies its copies, so that it can take over from this node.
@@ -300,9 +300,9 @@ class Replica:
         """Whether `Ownership.drop_stale` would still drop the entries that an absentee gives back."""
         ownership, reservation = self._ownership, self._ownership.configuration.reservation
         # Absentees give back while they verify, so two of them would wait for each other.
-        if not ownership.stale_below or reservation is None or self._node_id in reservation.absentees:
+        if reservation is None or self._node_id in reservation.absentees or not ownership.may_have_stale():
             return False
-        return any(ownership.is_primary_after_loss(key) for key in keys)
+        return any(ownership.dropped_below(key) for key in keys)
 
     def _overtaken(self, keys: list[str], sender: str) -> set[str]:
         """Returns the keys that an absentee gives back, and that may have been written or scanned since."""

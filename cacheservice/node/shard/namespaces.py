@@ -143,6 +143,12 @@ class Namespaces:
         ]
         return crc32(ascii((default.value, sorted(others))).encode())
 
+    def retention_digest(self) -> int:
+        """Returns a 32-bit checksum, never 0, that is equal on nodes that retain the same keys."""
+        default = self.default.is_retained
+        others = [name for name, each in self.by_name.items() if each.is_retained != default]
+        return crc32(ascii((default, sorted(others))).encode()) or 1
+
     @property
     def any_strict(self) -> bool:
         """Whether any namespace has strict consistency."""

@@ -1,0 +1,216 @@
+"""Rolls, changed settings and scaling leave no copy that writes do not reach, and trust none either."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from itertools import count
+
+import pytest
+
+from cacheservice.node.operations import Get, Set
+from cacheservice.node.shard import merging
+from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy
+from tests.simulation.absences import ITEMS, NAMESPACES, RESTART_SECONDS, RETAINED, Site, on_site
+from tests.simulation.marks import SEEDS, in_simulation
+from tests.simulation.restarts import TIMEOUT_MS
+
+pytestmark = pytest.mark.slow
+
+EVICTING, NOEVICTION = NamespacePolicy(), NamespacePolicy(is_noeviction=True)
+EVERY_SECOND = NamespacePolicy(journal=JournalMode.SECOND)
+JOBS = [key for key in RETAINED if key.startswith("job:")]
+MAX_BYTES = 400_000
+PAGE_BYTES = 4_000
+
+
+def maintain(story: Callable[[Site], Awaitable[None]], nodes: int = 3, seed: int = 0) -> None:
+    """All retained entries are in shares, so that a partial handoff looks at no others."""
+    on_site(story, nodes, seed, max_bytes=MAX_BYTES, shared=("job", "cart"))
+
+
+async def restart(site: Site, node_id: str) -> None:
+    async with site.stopped(node_id):
+        await site.lost()
+    await site.world.until_whole(60)
+
+
+async def roll(site: Site, jobs: NamespacePolicy) -> None:
+    """Restarts all nodes in turn, with that policy for the namespace `job`."""
+    site.world.namespaces = replace(NAMESPACES, by_name={**NAMESPACES.by_name, "job": jobs})
+    for node_id in sorted(site.world.nodes):
+        await restart(site, node_id)
+
+
+async def drain(site: Site, node_id: str) -> None:
+    site.world.restart_ms = 0
+    await site.stop(node_id)
+    site.world.restart_ms = RESTART_SECONDS * 1_000
+
+
+class Visitors:
+    """Reads all items, and writes pages that fill the nodes."""
+
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._pages = count()
+
+    async def visit(self, pages: int = 4) -> None:
+        writes = [Set(f"page:{next(self._pages)}", bytes(PAGE_BYTES)) for _ in range(pages)]
+        await self._site.host.node.forwarder.execute([*map(Get, ITEMS), *writes], timeout_ms=TIMEOUT_MS)
+
+    async def fill(self) -> None:
+        while not all(host.node.shard.dropped_for_room for host in self._site.world.nodes.values()):
+            await self.visit(20)
+
+    async def stay(self, seconds: float) -> None:
+        for _ in range(round(2 * seconds)):
+            await asyncio.gather(self.visit(), asyncio.sleep(0.5))
+
+    async def stay_through_pause(self, node_id: str, lag_seconds: float) -> None:
+        """The node stands still for two seconds, and then takes that long to catch up."""
+        world = self._site.world
+        world.lag_seconds = lambda _: lag_seconds
+        await asyncio.gather(world.stand_still(world.nodes[node_id], 2), self.stay(3 + lag_seconds))
+        world.lag_seconds = lambda _: 0
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(NOEVICTION, EVICTING), (EVERY_SECOND, EVICTING), (EVICTING, NOEVICTION)],
+    ids=["noeviction ends", "journal ends", "noeviction begins"],
+)
+def test_a_roll_that_changes_which_entries_are_retained_leaves_no_copies(
+    before: NamespacePolicy, after: NamespacePolicy
+) -> None:
+    async def story(site: Site) -> None:
+        site.world.stated_entries = 0
+        if before != NOEVICTION:
+            await roll(site, before)
+        await roll(site, after)
+        await site.settle()
+        assert not await site.lost()
+
+    maintain(story)
+
+
+def test_a_stand_in_that_lags_is_sent_no_unchanged_entries() -> None:
+    async def story(site: Site) -> None:
+        visitors = Visitors(site)
+        await visitors.fill()
+        async with site.stopped("n4"):
+            await visitors.stay_through_pause("n3", 4)
+        await site.world.until_whole(60)
+        await asyncio.sleep(1)
+        assert site.configuration.is_partial
+
+    maintain(story, 4)
+
+
+async def plant_deleted(site: Site) -> None:
+    """Gives all other nodes copies of half the items, as an earlier version might, and deletes these."""
+    keys = ITEMS[::2]
+    for key in keys:
+        holders = site.host.node.ownership.holders(key)
+        state = merging.state_of(site.node(holders.primary).shard, key)
+        for node_id in site.world.nodes.keys() - holders.owners:
+            merging.merge(site.node(node_id).shard, state)
+    await site.write(keys, deletes=True)
+    for host in site.world.nodes.values():
+        for key in keys:
+            host.node.shard.tombstones.forget(key)
+
+
+async def a_drain(site: Site) -> None:
+    await drain(site, "n4")
+
+
+async def a_crash(site: Site) -> None:
+    site.crash("n4")
+
+
+async def two_crashes(site: Site) -> None:
+    site.crash("n4")
+    site.crash("n3")
+    await site.until(lambda: len(site.configuration.records) == 3)
+
+
+async def a_stop_for_good(site: Site) -> None:
+    await site.stop("n4")
+
+
+async def a_crash_during_a_restart(site: Site) -> None:
+    async with site.stopped("n4"):
+        site.crash("n3")
+        await site.lost(ITEMS)
+
+
+@pytest.mark.parametrize("event", [a_drain, a_crash, two_crashes, a_stop_for_good, a_crash_during_a_restart])
+def test_a_new_owner_trusts_no_copy_that_it_had_before(event: Callable[[Site], Awaitable[None]]) -> None:
+    async def story(site: Site) -> None:
+        await plant_deleted(site)
+        await event(site)
+        site.world.strays.clear()  # Those of the nodes that have stopped.
+        await site.lost(ITEMS)
+        if event is two_crashes:
+            await site.host.node.proposer.forget(["n3", "n4"])
+        await site.settle()
+        lost = await site.lost()
+        assert event is two_crashes or not lost
+
+    maintain(story, 5)
+
+
+def test_a_stand_in_keeps_what_was_written_since_the_owner_fell_silent() -> None:
+    async def story(site: Site) -> None:
+        pause = asyncio.create_task(site.world.stand_still(site.world.nodes["n3"], 999))
+        await asyncio.sleep(1)
+        await site.write(ITEMS)
+        await site.until(lambda: (found := site.configuration.reservation) and found.is_replicated)
+        await site.until(lambda: not site.configuration.is_moving)
+        site.crash("n2")
+        assert not await site.lost([*ITEMS, *JOBS])
+        pause.cancel()
+
+    maintain(story, 4)
+
+
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, SEEDS // 2))])
+def test_no_value_returns_whatever_is_done_to_full_nodes(seed: int) -> None:
+    async def story(site: Site) -> None:
+        world, random, visitors, names = site.world, site.world.rng, Visitors(site), count(6)
+        world.stated_entries = random.choice((0, 50_000))
+
+        async def change_settings() -> None:
+            await roll(site, random.choice((EVICTING, NOEVICTION, EVERY_SECOND)))
+
+        async def scale() -> None:
+            if len(world.nodes) <= random.choice((3, 3, 4)):
+                world.start(f"n{next(names)}")
+            elif random.random() < 0.7:
+                await drain(site, random.choice(sorted(world.nodes)))
+            else:
+                await site.stop(random.choice(sorted(world.nodes)))
+
+        async def restart_under_load() -> None:
+            node_id, other = random.sample(sorted(world.nodes), 2)
+            async with site.stopped(node_id):
+                await site.change()
+                if len(world.nodes) > 2:  # Otherwise the others have no majority.
+                    await visitors.stay_through_pause(other, random.choice((0, 2, 4)))
+                await visitors.stay(1)
+
+        steps = [change_settings, scale, restart_under_load]
+        for step in random.sample([*steps, scale, random.choice(steps)], 5):
+            await site.write(ITEMS + RETAINED)
+            await visitors.fill()
+            await step()
+            await world.until_whole(120)
+            await site.write(random.sample(ITEMS + RETAINED, 100), deletes=True)
+            await site.change()
+            await site.lost()
+            await asyncio.sleep(1)
+            world.check_copies()
+
+    maintain(story, 3 + seed % 3, seed)
