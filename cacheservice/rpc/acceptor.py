@@ -22,7 +22,7 @@ from cacheservice.rpc.refused_handshakes import RefusedHandshakes, check_expiry
 from cacheservice.rpc.tls import TlsTransport
 from cacheservice.util.certificates import PEER_PROTOCOL
 from cacheservice.util.scheduler import Scheduler
-from cacheservice.util.sockets import has_hung_up
+from cacheservice.util.sockets import has_backlog, has_hung_up
 
 _log = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
 
 
 class ConnectionPool:
-    """The number of connections for which the ports of a node have memory together."""
+    """The connections of all ports of a node, and for how many they have memory together."""
 
     def __init__(self) -> None:
         self.ports: list[Acceptor] = []
@@ -119,6 +119,25 @@ class ConnectionPool:
         """So many connections from other nodes count against no port's limit. They still take memory."""
         self.count_outgoing: Callable[[], int] = int
         """Returns the number of connections to other nodes."""
+        self.look_for_stall: Callable[[], object] = int
+        """Calls `stalled` if the process has stood still since the last call."""
+        self._has_stalled = False
+
+    def stalled(self) -> None:
+        """Has the ports drop the connections that their clients have closed, before any more is executed.
+
+        Such a client may have given up on its write, and made a later one through another node.
+        """
+        self._has_stalled = True
+        asyncio.get_running_loop().call_soon(self.before_input)
+
+    def before_input(self) -> None:
+        """Call it before a client's input is used: after a stall, that may come before any timer."""
+        self.look_for_stall()
+        if self._has_stalled:
+            self._has_stalled = False
+            for port in self.ports:
+                port.drop_abandoned()
 
     def resize(self, capacity: int) -> None:
         """Sets the capacity. Call it regularly: a port does not notice that another has made room."""
@@ -163,6 +182,10 @@ class Acceptor(ABC):
         """The handshakes that have a TLS session."""
         self._of_peers: set[asyncio.Task[None]] = set()
         """The handshakes whose callers claim to be nodes."""
+        self._stalled_backlogs: set[socket.socket] = set()
+        """The listening sockets whose backlogs have not been empty since the last stall."""
+        self._stalled_handshakes: set[asyncio.Task[None]] = set()
+        """The handshakes of connections that may be from before the end of a stall."""
 
     def share(self, pool: ConnectionPool) -> None:
         """Makes the port admit only the clients for which the pool has room."""
@@ -181,6 +204,11 @@ class Acceptor(ABC):
 
     def admit_waiting(self) -> None:  # noqa: B027
         """Admits the connections beyond the limit for which there is room now, if the port keeps any."""
+
+    def drop_abandoned(self) -> None:
+        """See `ConnectionPool.stalled`. This covers the connections that are not open yet."""
+        self._stalled_backlogs = {each for each in self._listening if has_backlog(each)}
+        self._stalled_handshakes = set(self._handshakes)
 
     def bind(self, host: str, port: int) -> int:
         """Listens at all addresses of the host, and returns the port; for port 0, any free one is chosen.
@@ -271,6 +299,7 @@ class Acceptor(ABC):
         self._handshakes.pop(handshake, None)
         self._begun.pop(handshake, None)
         self._of_peers.discard(handshake)
+        self._stalled_handshakes.discard(handshake)
 
     def _lacks_memory(self) -> bool:
         count, pool = Acceptor.count_open(self), self._pool
@@ -279,14 +308,21 @@ class Acceptor(ABC):
 
     def _accept_connection(self, listening: socket.socket) -> bool:
         """Accepts one connection and starts its handshake. Returns False if none is waiting."""
+        self._pool.before_input()
+        is_stalled = listening in self._stalled_backlogs
         try:
             accepted, caller = listening.accept()
         except (BlockingIOError, ConnectionAbortedError):
             return False
+        finally:
+            if is_stalled and not has_backlog(listening):
+                self._stalled_backlogs.remove(listening)
         accepted.setblocking(False)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         task = asyncio.create_task(self._handshake(accepted, str(caller[0])))
         self._handshakes[task] = None
+        if is_stalled:
+            self._stalled_handshakes.add(task)
         task.add_done_callback(self._forget)
         return True
 
@@ -300,10 +336,13 @@ class Acceptor(ABC):
         """Sets up a connection, over TLS with the current certificates."""
         loop = asyncio.get_running_loop()
         try:
-            if self._tls is None:
+            tls = None if self._tls is None else await self._shake_hands(accepted, self._tls)
+            self._pool.before_input()
+            if asyncio.current_task() in self._stalled_handshakes and has_hung_up(accepted):
+                accepted.close()
+            elif tls is None:
                 await loop.connect_accepted_socket(self._protocol, accepted)
             else:
-                tls = await self._shake_hands(accepted, self._tls)
                 await loop.connect_accepted_socket(lambda: tls.serve(self._protocol()), accepted)
         except OSError as error:
             self._refused.add(caller, error)

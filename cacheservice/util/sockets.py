@@ -11,3 +11,10 @@ def has_hung_up(connected: socket.socket) -> bool:
     poll = select.poll()
     poll.register(connected, getattr(select, "POLLRDHUP", 0))
     return bool(poll.poll(0))
+
+
+def has_backlog(listening: socket.socket) -> bool:
+    """Whether a connection waits to be accepted."""
+    poll = select.poll()
+    poll.register(listening, select.POLLIN)
+    return bool(poll.poll(0))

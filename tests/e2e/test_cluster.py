@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -254,8 +255,9 @@ async def test_garbage_on_the_port_ends_that_connection_alone(
             connection.settimeout(30)
             connection.sendall(garbage)
             connection.shutdown(socket.SHUT_WR)
-            while connection.recv(4096):
-                pass
+            with suppress(ConnectionResetError):  # After a stall, the node does not read it.
+                while connection.recv(4096):
+                    pass
         assert await cache.get("before") == b"v"
 
 

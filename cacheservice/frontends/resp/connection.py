@@ -43,6 +43,7 @@ from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.table import COMMANDS
+from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway, Publisher
@@ -83,8 +84,10 @@ class Port:
         clients: Clients,
         databases: DatabaseSizes,
         scripts: ScriptCache,
+        pool: ConnectionPool,
     ) -> None:
         self.gateway = gateway
+        self.pool = pool
         self.settings = settings
         self.stats = stats
         self.clients = clients
@@ -254,6 +257,10 @@ class Connection(Client):
             return self._has_input_ended
         return self.transport.is_closing() or has_hung_up(self.transport.get_extra_info("socket"))
 
+    def is_abandoned(self) -> bool:
+        """Whether the client has closed its side of an open connection, even if that has not been read."""
+        return not self.transport.is_closing() and has_hung_up(self.transport.get_extra_info("socket"))
+
     def finish(self) -> None:
         """Stops reading, and closes once the commands that have arrived are answered."""
         self._has_input_ended = True
@@ -320,6 +327,7 @@ class Connection(Client):
 
     def _advance(self) -> None:
         """Begins as many commands as may begin now, and sends the replies that are ready."""
+        self.port.pool.before_input()
         if self._input_waiter is not None:
             self._notify_input(self._input_waiter)
         if self.unblock is not None and self._push_bytes:  # A blocked client may never get its reply.

@@ -57,7 +57,9 @@ class RedisListener(Acceptor):
         self._open: dict[Connection, asyncio.Future[None]] = {}
 
     def serve(self, gateway: Gateway, databases: DatabaseSizes, script_cache: ScriptCache) -> None:
-        self.port = Port(gateway, self._settings, self._stats, self.clients, databases, script_cache)
+        self.port = Port(
+            gateway, self._settings, self._stats, self.clients, databases, script_cache, self._pool
+        )
         if self._listening:
             self.port.tracking_table = TrackingTable(self.port)
             self.port.revise_misses = StampedeGuard(self.port).revise if gateway.any_load_wait else None
@@ -83,6 +85,11 @@ class RedisListener(Acceptor):
 
     def count_admitted(self) -> int:
         return self.clients.count_admitted()
+
+    def drop_abandoned(self) -> None:
+        super().drop_abandoned()
+        for connection in list(filter(Connection.is_abandoned, self._open)):
+            self.clients.drop(connection, "stall")
 
     async def _tick(self) -> None:
         while True:

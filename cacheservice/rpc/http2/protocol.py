@@ -17,6 +17,7 @@ from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.sockets import descriptor_of, write_now
 from cacheservice.rpc.tls import TlsTransport, write_in_pieces
 from cacheservice.util.certificates import names_in
+from cacheservice.util.sockets import has_hung_up
 
 _log = logging.getLogger(__name__)
 
@@ -151,6 +152,7 @@ class Http2Protocol(asyncio.Protocol):
         on_open: Callable[[Http2Protocol], None] = lambda _: None,
         on_close: Callable[[Http2Protocol], None] = lambda _: None,
         is_full: Callable[[], bool] = lambda: False,
+        before_input: Callable[[], None] | None = None,
     ) -> None:
         loop = asyncio.get_running_loop()
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -166,6 +168,8 @@ class Http2Protocol(asyncio.Protocol):
         self._on_close = on_close
         self._is_full = is_full
         """Whether the server has reached its limit of connections."""
+        self._before_input = before_input
+        """May call `end_if_abandoned`."""
         self._reason = "the connection was closed"
         self._is_closing = False
         self._is_aborted = False
@@ -251,6 +255,8 @@ class Http2Protocol(asyncio.Protocol):
         return self.connection.accepts_streams and is_trusted
 
     def data_received(self, data: bytes) -> None:
+        if self._before_input is not None:
+            self._before_input()
         if self._is_closing:
             return
         self._has_received, was_ready = True, self.connection.is_ready
@@ -387,6 +393,12 @@ class Http2Protocol(asyncio.Protocol):
         self._reason = reason
         self.connection.lost(reason)
         self.abort()
+
+    def end_if_abandoned(self) -> None:
+        """Ends the connection without using any more of its input, if the peer has closed it."""
+        if self._transport is not None and not self._transport.is_closing() and has_hung_up(self._socket):
+            self._is_closing = True
+            self.end("the peer has closed the connection")
 
     def abort(self) -> None:
         """Closes the socket at once."""

@@ -128,6 +128,11 @@ class Server(Acceptor):
         while self._over_limit and not self._is_full():
             self._admit(next(iter(self._over_limit)))
 
+    def drop_abandoned(self) -> None:
+        super().drop_abandoned()
+        for protocol in self._open - self._peers:  # Requests of nodes have terms and deadlines.
+            protocol.end_if_abandoned()
+
     def _protocol(self) -> Http2Protocol:
         return Http2Protocol(
             self._max_message_bytes,
@@ -136,6 +141,7 @@ class Server(Acceptor):
             on_open=self._opened,
             on_close=self._closed,
             is_full=self._is_full,
+            before_input=self._pool.before_input,
         )
 
     def _is_full(self) -> bool:

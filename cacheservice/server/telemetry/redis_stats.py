@@ -16,7 +16,14 @@ class RedisStats:
     def __init__(self, slow_calls: SlowCalls) -> None:
         self.connections = 0
         self.accepted = 0
-        self.dropped = {"credentials": 0, "limit": 0, "memory": 0, "protocol": 0, "subscription": 0}
+        self.dropped = {
+            "credentials": 0,
+            "limit": 0,
+            "memory": 0,
+            "protocol": 0,
+            "stall": 0,
+            "subscription": 0,
+        }
         """Number of connections that the node has closed, by reason."""
         self.commands: dict[bytes, int] = {b"unknown": 0}
         self.refusals = Refusals()

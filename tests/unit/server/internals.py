@@ -92,6 +92,11 @@ def pretend_keys_move_in(server: NodeServer, delay_ms: int) -> int:
     return moved_at
 
 
+def pretend_stall(server: NodeServer) -> None:
+    """As if the process had stood still until now."""
+    server._node.ownership._ran_at -= 10_000
+
+
 def pretend_slow_transaction(server: NodeServer, began: int, ended: int) -> None:
     server._gateway._coordinator._primary.transactions.time_share.record("slow", began, ended)
 
