@@ -366,6 +366,8 @@ class SkippedEntries:
         """Number of the snapshot's entries that were offered to the store, or had expired."""
         self.has_future_invalidation = False
         """Whether an invalidation was left out, because the clock cannot follow its version."""
+        self.has_irreplaceable = False
+        """Whether a durable entry, or one that must never be evicted, was left out."""
 
     @property
     def total(self) -> int:
@@ -399,6 +401,7 @@ class SkippedEntries:
             if shard.range_tombstones.covers(key, packed):
                 continue
             part = _part(shard, key)
+            self.has_irreplaceable = self.has_irreplaceable or not part.evicts
             if shard.namespaces.awaits_disk(key) and not shard.holds(key, change.version):
                 part.drop(key)  # First, so that `evict` only reports the key, and counts no eviction.
                 part.evict(key)

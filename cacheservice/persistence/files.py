@@ -131,6 +131,12 @@ class Inventory:
         """Returns the snapshots or journals (by `suffix`) that have a receipt, oldest first."""
         return _ordered(self._receipts, suffix)
 
+    def kept_snapshots(self) -> list[Path]:
+        """Returns the snapshots that are still there, and that only an operator can remove."""
+        return sorted(
+            path for path in list(self.passed_over) if SNAPSHOT in path.name and os.path.lexists(path)
+        )
+
     def next_number(self) -> int:
         """Returns a file number above all numbers in the folder. Raises OSError."""
         numbers = [number_of(path) + 1 for path in self._path.iterdir() if _NUMBERED.fullmatch(path.name)]
@@ -761,6 +767,7 @@ class DataFolder:
     def _set_aside(self, path: Path, reason: str) -> None:
         names = (path.with_name(f"{path.name}{_SET_ASIDE}{number or ''}") for number in count())
         renamed = _rename(path, next(name for name in names if not os.path.lexists(name)))
+        self.inventory.passed_over[renamed] = self.inventory.passed_over.pop(path, reason)
         _log.warning("%s is renamed to %s: %s", path, renamed.name, reason)
 
     def _check_writable(self) -> None:

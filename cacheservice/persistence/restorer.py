@@ -24,7 +24,6 @@ from cacheservice.persistence.blocks import (
     JOURNALED,
     NO_ROOM,
     RANGE_TOMBSTONES,
-    TOO_LARGE,
     JournalBlock,
     SkippedEntries,
     SnapshotBlock,
@@ -161,19 +160,20 @@ class RecoveryFiles:
         """Returns the start time of a file, with the shifts that `start_clock` has found."""
         return self._times.get(file.path) or file.time().taken
 
-    def keep_if_partly_restored(self, skipped: Collection[str], *, has_unread: bool) -> None:
+    def keep_if_partly_restored(self, left_out: SkippedEntries) -> None:
         """Protects the files from deletion if a corrected clock or memory setting might restore more entries.
 
-        `skipped` has the reasons for which entries were skipped so far. With unchanged settings, entries that
-        do not fit count as evicted: a full cache would otherwise keep more files with every restart.
+        Ordinary entries that do not fit count as evicted, and so do all under unchanged settings. A full
+        cache would otherwise keep more files with every restart, or every change of a setting.
         """
         inventory = self._folder.inventory
-        may_not_fit = has_unread or NO_ROOM in skipped or TOO_LARGE in skipped
         for path in self.paths:
-            if FUTURE_VERSION in skipped:
+            if FUTURE_VERSION in left_out.by_reason:
                 inventory.keep(path, "this machine's clock is too far behind to restore all entries")
-            elif may_not_fit and inventory.has_other_layout(path):
-                inventory.keep(path, "the memory settings have changed, and not all entries may fit")
+            elif left_out.has_irreplaceable and inventory.has_other_layout(path):
+                inventory.keep(
+                    path, "the memory settings have changed, and journaled or noeviction entries do not fit"
+                )
 
     def keep_snapshot(self, reason: str) -> None:
         """Protects the snapshot from deletion, and logs `reason`."""
@@ -428,6 +428,8 @@ class Restorer:
             timeout_ms = inf  # A namespace may have become durable since the snapshot.
         if outdated.has_other_modes:
             timeout_ms = inf  # A new snapshot must replace the files before the node serves.
+        if found.has_other_layout and not all(part.evicts for part in node.shard.store.parts.values()):
+            timeout_ms = inf  # In the background, noeviction entries would get only the room that is left.
         if self._resumes:
             timeout_ms = inf  # No handoff will bring the rest, and the other nodes serve meanwhile.
         self._uncertain_ms = found.start_clock(self._clock, self._uptime).uncertain_ms
@@ -454,7 +456,7 @@ class Restorer:
             self._check_range_tombstones(found)
         self.stats.entries = len(node.shard.store)
         self._background = background
-        await in_thread(found.keep_if_partly_restored, left_out.by_reason, has_unread=background is not None)
+        await in_thread(found.keep_if_partly_restored, left_out)
         if background is None:
             self._log_restored(found, began)
             return not is_superseded
@@ -472,6 +474,7 @@ class Restorer:
         The node would count as in sync without them, and its journal would drop them for good.
         """
         lost = [key for key in self._evicted if shard.namespaces.awaits_disk(key) and not shard.knows(key)]
+        self.stats.left_out.has_irreplaceable |= bool(lost)
         if not lost or self._config.skip_unusable_files:
             return
         is_behind = FUTURE_VERSION in self.stats.left_out.by_reason

@@ -92,8 +92,10 @@ class SnapshotStats:
     restored: RestoreStats
     written: int = 0
     failed: int = 0
-    is_failing: bool = False
-    """Whether the last attempt to write a snapshot has failed."""
+    failure: str = ""
+    """Why the last attempt to write a snapshot has failed; empty if it has not."""
+    kept: list[Path] = field(default_factory=list)
+    """The `Inventory.kept_snapshots`, as of the start or the last time that a snapshot was due."""
     latest: SnapshotInfo | None = None
     """The latest snapshot, which may be of an earlier process."""
     unchanged_at_ms: int = 0
@@ -101,6 +103,10 @@ class SnapshotStats:
     passed_over: int = 0
     """Number of files and folders in data_dir that the node did not write or cannot use, and leaves alone."""
     journal: JournalStats = field(default_factory=JournalStats)
+
+    @property
+    def is_failing(self) -> bool:
+        return bool(self.failure)
 
 
 class ClusterStop:
@@ -229,6 +235,7 @@ class Snapshots:
                 await in_thread(self._folder.clear)
             except OSError as error:
                 _log.error("the snapshot cannot be removed, and will be out of date after a crash: %s", error)
+        await self._find_kept()
         self._is_member = True
         intent_log = self.restorer.intent_log
         if self._folder is not None and intent_log is not None and namespaces.strictest_journal():
@@ -248,6 +255,10 @@ class Snapshots:
         if self._journal is not None:
             await self._journal.begin()
             self._has_journal.set()
+
+    async def _find_kept(self) -> None:
+        if self._folder is not None and self._folder.inventory.passed_over:
+            self.stats.kept = await in_thread(self._folder.inventory.kept_snapshots)
 
     async def _adopt_modes(self, node: Node, folder: DataFolder) -> None:
         """Records `journal` and `consistency`. If they have changed, replaces the files by a snapshot first.
@@ -361,6 +372,7 @@ class Snapshots:
                 await self._write_or_log(node)
                 if self.stats.journal.is_failing:
                     pause = min(pause, FAILING_PAUSE_SECONDS)
+            await self._find_kept()
         await asyncio.Event().wait()
 
     async def _keep_latest(self, node: Node, folder: DataFolder) -> bool:
@@ -397,9 +409,11 @@ class Snapshots:
         if self._writing is None or self._writing is earlier:
             self._writing = asyncio.create_task(self._write(node, self._folder))
         try:
-            return await asyncio.shield(self._writing)
+            written = await asyncio.shield(self._writing)
         except OSError as error:
             raise ResourceExhausted(f"the snapshot could not be written: {error}") from error
+        await self._find_kept()
+        return written
 
     @property
     def expects_final(self) -> bool:
@@ -487,9 +501,9 @@ class Snapshots:
                 for writer in begun:
                     folder.discard(writer)
                 raise
-        except OSError:
+        except OSError as error:
             self.stats.failed += 1
-            self.stats.is_failing = True
+            self.stats.failure = error.strerror or repr(error)
             raise
         if intent_log := self.restorer.intent_log:
             intent_log.snapshot_written(path)
@@ -499,7 +513,7 @@ class Snapshots:
             await asyncio.shield(self._journal.flush())
         self._saved_state, self.stats.unchanged_at_ms = state, 0
         self.stats.written += 1
-        self.stats.is_failing = False
+        self.stats.failure = ""
         self.stats.latest = SnapshotInfo(path, footer.entries, writer.size, footer.wall_ms)
         seconds = (self._clock.now_ms() - began) / 1_000
         _log.info(

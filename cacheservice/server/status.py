@@ -9,6 +9,7 @@ from dataclasses import replace
 from math import ceil
 
 from cacheservice.clock import Clock
+from cacheservice.errors import format_names
 from cacheservice.node.cluster.availability import (
     DEBOUNCE_MS,
     EVICTED_HOURS,
@@ -28,6 +29,7 @@ from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.estimate import describe
 from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.status import headline
@@ -83,11 +85,26 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
     )
 
 
+def snapshot_warnings(node_id: str, stats: SnapshotStats) -> list[pb.Problem]:
+    """Says so if the node's last snapshot has failed, or it keeps snapshots that it will never remove."""
+    failing = pb.Problem(
+        cause="snapshots-fail-or-are-old",
+        reason=f"{node_id} could not write its last snapshot: {stats.failure}",
+        action="make room on its volume, or repair it; then run `cacheservice snapshot`",
+    )
+    kept = pb.Problem(
+        cause="a-node-warns-about-its-files",
+        reason=f"{node_id} will never remove {format_names(map(str, stats.kept))}, so its volume may fill up",
+        action="unless you need their entries, run `cacheservice snapshot`, and then delete these files",
+    )
+    return [failing] * stats.is_failing + [kept] * bool(stats.kept)
+
+
 class NodeStatus:
     """Reports the node's availability, and logs its changes while `run` runs in the background.
 
     `starting` describes what a starting node waits for, and `not_ready` what it waits for once it serves.
-    `process_warnings` returns the warnings about ports and memory, which are not logged here.
+    `process_warnings` returns the warnings about ports, memory and files, which are not logged here.
     """
 
     def __init__(

@@ -648,6 +648,12 @@ class NodeMetrics:
             "Files and folders found in data_dir at startup that the node will never delete.",
             snapshots.passed_over,
         )
+        series.gauge(
+            "cacheservice.snapshot.kept",
+            "{snapshot}",
+            "Snapshots in the node's folder that it will never delete.",
+            len(snapshots.kept),
+        )
         journal = snapshots.journal
         series.counter(
             "cacheservice.journal.failed", "{write}", "Writes of the journal that failed.", journal.failed

@@ -136,6 +136,7 @@ SCENARIOS = {
         {"cacheservice_snapshot_failed_total": "1x60", "cacheservice_snapshot_written_total": "0x60"},
         "SnapshotsFail",
     ),
+    "a snapshot is kept": Scenario({"cacheservice_snapshot_kept": "0x9 1x50"}, "SnapshotsKept"),
     "backups are daily": Scenario({BACKUP_CREATED: f"-{9 * DAY}x60", BACKED_UP: f"-{DAY}x60"}),
     "backups stop": Scenario({BACKUP_CREATED: f"-{9 * DAY}x60", BACKED_UP: f"-{2 * DAY}x60"}, "BackupOld"),
     "no backup ever succeeds": Scenario({BACKUP_CREATED: f"-{2 * DAY}x60"}, "BackupOld"),

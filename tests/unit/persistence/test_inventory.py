@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
 import stat
@@ -369,26 +368,50 @@ async def test_a_copy_of_the_current_snapshot_that_was_put_back_stays(folder: Pa
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
-    [
-        {"skip_unusable_files": True},
-        {"journal": "none"},
-        {"journal": "none", "restore_timeout_seconds": 0, "snapshot_seconds": 0},
-    ],
-    ids=["with journal", "snapshot", "background restore"],
+    [{"journal": "none"}, {"journal": "second"}, {"journal": "none", "restore_timeout_seconds": 0}],
+    ids=["snapshot", "with journal", "background restore"],
 )
-async def test_files_that_do_not_fit_into_less_memory_stay_across_restarts(
+async def test_files_do_not_stay_for_evictable_entries_that_do_not_fit(
     tmp_path: Path, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cacheservice.persistence.snapshot.RECENT_MS", -1_000)
     async with life(tmp_path, **settings) as node:
         for number in range(20):
             await node.set(f"key:{number}", 100_000)
+        await node.set("huge", 2 << 20)
+        path = await node.snapshot()
+    async with life(tmp_path, max_memory=1 << 20, **settings) as node:
+        assert not node.snapshots.stats.kept
+    await go_on(path.parent, max_memory=1 << 20, journal=settings["journal"])
+    assert not path.exists()
+
+
+@pytest.mark.slow
+async def test_noeviction_entries_are_all_restored_into_less_memory_however_long_that_takes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.persistence.snapshot.RECENT_MS", -1_000)
+    settings: dict[str, Any] = {"journal": "none", "policy": "noeviction", "restore_timeout_seconds": 0}
+    keys = [f"key:{number}" for number in range(20)]
+    async with life(tmp_path, **settings) as node:
+        for key in keys:
+            await node.set(key, 100_000)
+        await node.snapshot()
+    async with life(tmp_path, max_memory=1 << 20, **settings) as node:
+        assert node.held(keys) == keys
+
+
+@pytest.mark.slow
+async def test_files_with_journaled_entries_that_do_not_fit_stay_across_restarts(tmp_path: Path) -> None:
+    async with life(tmp_path) as node:
+        for number in range(20):
+            await node.set(f"key:{number}", 100_000)
         path = await node.snapshot()
         await node.set("last")
     before = {data for name, data in contents(path.parent).items() if name.startswith(path.stem)}
-    async with life(tmp_path, max_memory=1 << 20, **settings) as node:
+    async with life(tmp_path, max_memory=1 << 20, skip_unusable_files=True) as node:
         assert node.snapshots.stats.passed_over == len(before)
-        await asyncio.sleep(0)  # Lets the background restore start.
+        assert node.snapshots.stats.kept == [path]
     await go_on(path.parent, max_memory=1 << 20)
     assert before <= set(contents(path.parent).values())
 

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
+import grpc
 import pytest
 
 from cacheservice.node.cluster import availability
+from cacheservice.persistence.files import DataFolder
 from cacheservice.server import status
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.testing import LocalCluster, free_port
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub
+from tests.documents import runbook_entries
 from tests.unit.server.serving import channel_to, started, two_settled
 from tests.unit.server.telemetry.fetching import fetch
 from tests.waiting import until
@@ -118,3 +123,37 @@ async def test_a_node_that_serves_says_why_it_is_not_ready(
     await until(lambda: server.has_stable_ring(1))
     reasons = [each.reason for each in (await status_of(stack, server)).warnings]
     assert "n1 is not ready yet: n2 may have entries for this node" in reasons
+
+
+async def _file_warnings(stack: AsyncExitStack, server: NodeServer) -> dict[str, str]:
+    warnings = (await status_of(stack, server)).warnings
+    found = {each.cause: each.reason for each in warnings if "snapshot" in each.action}
+    assert found.keys() <= runbook_entries().keys()
+    return found
+
+
+async def test_a_node_says_that_its_snapshot_has_failed(stack: AsyncExitStack, tmp_path: Path) -> None:
+    server = await started(stack, data_dir=tmp_path)
+    admin = AdminServiceStub(await channel_to(stack, server))
+    full = OSError(errno.ENOSPC, "No space left")
+    with patch.object(DataFolder, "begin", side_effect=full), pytest.raises(grpc.aio.AioRpcError):
+        await admin.Snapshot(pb.SnapshotRequest())
+    assert await _file_warnings(stack, server) == {
+        "snapshots-fail-or-are-old": "n1 could not write its last snapshot: No space left"
+    }
+    await admin.Snapshot(pb.SnapshotRequest())
+    assert not await _file_warnings(stack, server)
+
+
+async def test_a_node_names_a_snapshot_that_it_keeps_until_that_is_deleted(
+    stack: AsyncExitStack, tmp_path: Path
+) -> None:
+    kept = tmp_path / "n1" / "copy.snapshot"
+    kept.parent.mkdir()
+    kept.touch()
+    server = await started(stack, data_dir=tmp_path, http_listen="127.0.0.1:0")
+    assert str(kept) in (await _file_warnings(stack, server))["a-node-warns-about-its-files"]
+    assert "cacheservice_snapshot_kept 1" in (await fetch(server.http_port, "/metrics")).text
+    kept.unlink()
+    await AdminServiceStub(await channel_to(stack, server)).Snapshot(pb.SnapshotRequest())
+    assert not await _file_warnings(stack, server)

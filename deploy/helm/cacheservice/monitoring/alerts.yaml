@@ -264,6 +264,15 @@ groups:
           description: After the loss of all nodes, its entries would be that old, or missing.
           runbook_url: docs/operations/runbook.md#snapshots-fail-or-are-old
 
+      - alert: CacheserviceSnapshotsKept
+        expr: cacheservice_snapshot_kept{job=~".*cacheservice.*"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps snapshots that it will never delete"
+          description: They take the room of its next ones. Delete the files that `cacheservice status` names, unless you need their entries.
+          runbook_url: docs/operations/runbook.md#a-node-warns-about-its-files
+
       # Needs kube-state-metrics. A CronJob that has never succeeded counts from its creation.
       - alert: CacheserviceBackupOld
         expr: >
