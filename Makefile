@@ -55,8 +55,8 @@ newest: build/python # Run the fast tests on Python 3.15 (needs micromamba)
 	$(MAKE) unit REPORT=$@ VENV=build/venv-newest PYTHON=build/python/bin/python
 compiled: $(BUILD)/made .tools/done # Compile the hot path (needs a C compiler), and run its fast and slow tests
 	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 3 $(if $(SOAK),--dist loadgroup) -m "not simulation" $(COMPILED_TESTS)
-models: $(VENV)/dev # Run the model checker and the slow simulations
-	EXAMPLES=full $(PYTEST) 2 -m "(slow or hypothesis) and not simulation" --timeout 1500 $(MODEL_TESTS)
+models: $(VENV)/dev # Run the model checker, the slow simulations, and a sample of `make simulate`
+	EXAMPLES=full $(PYTEST) 2 -m "(slow or hypothesis) and not simulation or sampled" --timeout 1500 $(MODEL_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done # Run the tests of the other folders, among them the end-to-end tests
 	EXAMPLES=full $(PYTEST) 4 -m "not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
 network: $(VENV)/dev .tools/done # Run the tests with network faults and pods (needs root)

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -19,6 +20,8 @@ from tests.steady_time import SteadyTime
 
 ROOT = Path(__file__).resolve().parents[1]
 _CPU_AT_SETUP = pytest.StashKey[float]()
+_SAMPLED_ONE_IN = 64
+"""CI runs one in so many tests of `make simulate`. Their names decide which, so the sample is fixed."""
 _SEEDS = random.Random()
 """Seeds the generators of in-process nodes."""
 
@@ -59,7 +62,7 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Marks tests as e2e by their folder, and all but the first `seed` of a parametrised test as slow.
 
-    Deselects tests marked `soak` unless SOAK is set.
+    Marks the simulations that CI runs as `sampled`. Deselects tests marked `soak` unless SOAK is set.
     """
     if not SOAK:
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
@@ -71,6 +74,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
         if seed != first_seeds.setdefault(item.nodeid.partition("[")[0], seed):
             item.add_marker(pytest.mark.slow)
+        if item.get_closest_marker("simulation") and crc32(item.nodeid.encode()) % _SAMPLED_ONE_IN == 0:
+            item.add_marker(pytest.mark.sampled)
 
 
 @pytest.hookimpl(wrapper=True)

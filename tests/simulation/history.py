@@ -20,14 +20,6 @@ class TwoLoaders(Violation):
     """A key was loaded twice at once, which is in order if its lease was dropped for lack of memory."""
 
 
-class Torn(Violation):
-    """A node has a part of a transaction. `missing` are the keys of which it has no entry at all."""
-
-    def __init__(self, message: str, missing: set[str]) -> None:
-        super().__init__(message)
-        self.missing = missing
-
-
 @dataclass(slots=True)
 class Call:
     """One attempt of a client at an operation on one key."""

@@ -231,7 +231,9 @@ class Story:
         # A node is out until it has caught up. A second long fault can thus take both of two copies.
         may_lose_keys = self.world.replication_factor == 2 and not self._kind.is_strict
         later = SHORT_SECONDS if self._kind.is_exact and may_lose_keys else FAULT_SECONDS
-        for durations in (FAULT_SECONDS, later, SHORT_SECONDS)[: self._random.randint(1, 3)]:
+        for durations in (FAULT_SECONDS, later, SHORT_SECONDS)[
+            : self._random.randint(1, self._kind.max_faults)
+        ]:
             await self._random.choice(faults)(self._random.choice(durations))
             await self._pause(1)
 
@@ -328,6 +330,8 @@ class Kind:
     """Whether the nodes' memory is full; see full_memory.py. By default in every third story."""
     min_nodes: int = 3
     max_nodes: int = max(NODES)
+    max_faults: int = 3
+    """How many faults may follow each other at once, before the nodes have caught up."""
     workload: type[Workload] = Workload
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -16,10 +17,11 @@ from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Nam
 from cacheservice.node.shard.source_versions import JOIN_MS
 from cacheservice.node.shard.tombstones import DOUBT_MS, RangeKind, RangeTombstone
 from cacheservice.server.status import facts_of
-from tests.simulation.history import Torn, TwoLoaders
+from tests.simulation.history import TwoLoaders
 from tests.simulation.marks import in_simulation
-from tests.simulation.stories import tell
+from tests.simulation.stories import KINDS, tell
 from tests.simulation.virtual_time import run
+from tests.simulation.workload import CACHED, Workload
 from tests.unit.node.cluster import TIMEOUT_MS, Cluster, keys_owned_by
 
 KEY, *OTHERS = keys_owned_by("n2", "n3")
@@ -173,12 +175,21 @@ def test_other_deletions_do_not_put_a_journaled_write_of_the_other_side_in_doubt
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["ring", "split", "strict", "disks", "large"])
+@pytest.mark.parametrize("kind", ["ring", "overlap", "split", "strict", "disks", "large"])
 @pytest.mark.parametrize("seed", in_simulation(range(10)))
 def test_promises_hold(kind: str, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A default counter or queue that is dropped in doubt begins anew, as after an eviction."""
-    dropped: set[str] = set()
-    without_doubts = Replica._without_doubts
+    """The story decides which entries may be dropped in doubt, and no drop excuses anything.
+
+    A prefix casts doubt on all default entries, and a tag only on those that have it. So where default
+    counters and queues must be exact, the story invalidates only by tags, which these do not have.
+    It also has one fault at a time: if all owners of a key miss too many invalidations, they drop it.
+    """
+    story, dropped, without_doubts = KINDS[kind], set[str](), Replica._without_doubts
+    is_kept = story.is_strict or bool(story.journal)
+    if story.is_exact and not is_kept:
+        monkeypatch.setattr(Workload, "unused_patterns", "stuvwxyz")  # Each invalidation fills the table.
+        monkeypatch.setattr(Workload, "invalidates_by", (RangeKind.TAG,))
+        monkeypatch.setitem(KINDS, kind, replace(story, max_faults=1))
 
     def note_dropped(replica: Replica, changes: Sequence[Change]) -> Sequence[Change]:
         certain = without_doubts(replica, changes)
@@ -187,11 +198,10 @@ def test_promises_hold(kind: str, seed: int, monkeypatch: pytest.MonkeyPatch) ->
 
     monkeypatch.setattr(Replica, "_without_doubts", note_dropped)
     _, violations = run(tell(kind, seed))
-    assert not (dropped and kind in ("strict", "disks"))
+    if story.is_exact:
+        assert dropped <= set(() if is_kept else CACHED), f"dropped without a doubt: {dropped}"
     for violation in violations:
-        key = str(violation).partition(" is not linearizable")[0]
-        lacks_dropped = isinstance(violation, Torn) and violation.missing & dropped
-        if not (isinstance(violation, TwoLoaders) or key in dropped or lacks_dropped):
+        if not isinstance(violation, TwoLoaders):  # There is room for only one lease.
             raise violation
 
 
