@@ -103,12 +103,12 @@ class Nodes:
     async def stop(self, node_id: str) -> None:
         """Asks the node to stop, waits until it has, and remembers what it handed off."""
         node = self._running.pop(node_id)
-        handed_off = _handed_off(await node.stats())
+        handed_off = before = _handed_off(await node.stats())
         node.process.signal(signal.SIGTERM)
         while node.process.is_running:
             handed_off = max(handed_off, _handed_off(await node.stats()))
             await asyncio.sleep(_POLL_SECONDS)
-        logged = [int(entries) for entries in _HANDED_OFF.findall(node.process.log.read_text())]
+        logged = [before + int(each) for each in _HANDED_OFF.findall(node.process.log.read_text())[-1:]]
         self._handed_off_by_stopped += max([handed_off, *logged])
         await node.stubs.close()
 

@@ -82,7 +82,7 @@ class DrainResponse(_message.Message):
     HANDED_OFF_FIELD_NUMBER: _builtins.int
     LEFT_BEHIND_FIELD_NUMBER: _builtins.int
     handed_off: _builtins.int
-    """Entries handed to other nodes since this one started."""
+    """Entries handed to other nodes during this drain."""
     left_behind: _builtins.int
     """At most this many entries have not reached their new owners, for lack of time or of room.
     Those that have a replica are not lost: the replica hands them over.

@@ -30,7 +30,7 @@ class Drained:
     """The result of draining a node."""
 
     handed_off: int
-    """Number of entries given to other nodes since this one started."""
+    """Number of entries given to other nodes during the drain."""
     left_behind: int
     """Upper bound of the entries that have not reached their new owners, for lack of time or of room."""
 

@@ -14,6 +14,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from cacheservice.client import Client
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
+from cacheservice.server.control.admin import Drained
 from cacheservice.server.readiness import LIVENESS, READINESS, Health, Readiness
 from cacheservice.testing import free_port
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest
@@ -112,6 +113,15 @@ async def test_a_drain_ends_with_the_shortest_time_that_it_was_given(stack: Asyn
     await asyncio.sleep(0)
     async with asyncio.timeout(20):
         assert (await first.drain(0)).left_behind == (await long).left_behind > 0
+
+
+async def test_a_drain_counts_only_the_entries_that_it_has_handed_off(stack: AsyncExitStack) -> None:
+    first = await started(stack, node_id="n1")
+    async with Client(address_of(first), timeout=20) as cache:
+        await cache.set_many({f"k{number}": b"v" for number in range(20)})
+    second = await started(stack, node_id="n2", seeds=(address_of(first),))
+    await until(lambda: len(second._node.shard.store) == 20 and second._node.is_balanced)
+    assert await first.drain(600) == Drained(handed_off=0, left_behind=0)
 
 
 @pytest.mark.parametrize("is_cut_short", [False, True])
