@@ -31,9 +31,9 @@ def scans_of(world: World, node: Node) -> ClusterScan:
     return ClusterScan(node, cast("GrpcTransport", Transport()), 1 << 20)
 
 
-async def pages(world: World, listing: str, prefix: str) -> AsyncIterator[list[str]]:
-    """Yields the keys of each page of one of the LISTINGS, through n1."""
-    scans = scans_of(world, world.nodes["n1"].node)
+async def pages(world: World, listing: str, prefix: str, via: str = "n1") -> AsyncIterator[list[str]]:
+    """Yields the keys of each page of one of the LISTINGS, through one node."""
+    scans = scans_of(world, world.nodes[via].node)
     request = ScanRequest(prefix=prefix, page_size=30, patterns=["*"] * (listing == "pattern"))
     while True:
         if listing == "SCAN":

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from itertools import count
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
-from cacheservice.node.operations import Get, Set
+from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.operations import Change, Get, Set
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy
+from cacheservice.util.steps import chunks
 from tests.simulation.absences import ITEMS, NAMESPACES, RESTART_SECONDS, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.restarts import TIMEOUT_MS
+from tests.simulation.scans import pages
 
 pytestmark = pytest.mark.slow
 
@@ -106,6 +111,76 @@ def test_a_stand_in_that_lags_is_sent_no_unchanged_entries() -> None:
         assert site.configuration.is_partial
 
     maintain(story, 4)
+
+
+def served(site: Site) -> set[str]:
+    """Returns the keys whose primaries have them."""
+    nodes = map(site.node, site.world.nodes)
+    held = [(node, key) for node in nodes for _, keys in node.shard.store.keys_from() for key in keys]
+    return {key for node, key in held if node.ownership.is_primary(key)}
+
+
+async def fill_until_sole_copies(site: Site) -> str:
+    """Returns the node with the most entries that their full replicas lack."""
+    await Visitors(site).fill()
+    await asyncio.sleep(5)
+    counts = {each: site.node(each).anti_entropy.under_replicated[""] for each in site.world.nodes}
+    assert max(counts.values())
+    return max(counts, key=counts.__getitem__)
+
+
+def test_a_node_that_steps_aside_hands_over_what_only_it_has_so_that_a_scan_costs_nothing() -> None:
+    async def story(site: Site) -> None:
+        site.world.stated_entries = 0
+        node_id, before = await fill_until_sole_copies(site), served(site)
+        async with site.stopped(node_id):
+            assert site.configuration.keeps_places
+            assert {
+                key async for keys in pages(site.world, "Scan", "", site.host.node_id) for key in keys
+            } == before
+        await site.world.until_whole(60)
+        assert served(site) == before
+
+    maintain(story)
+
+
+def test_sole_copies_do_not_take_the_time_for_stepping_aside() -> None:
+    async def story(site: Site) -> None:
+        node = site.node(node_id := await fill_until_sole_copies(site))
+        send_missing = node.handoff._transfer.send_missing
+
+        async def fail_for_pages(heir: str, keys: list[str], *arguments: Any, **options: Any) -> list[str]:
+            if any(key.startswith("page:") for key in keys):
+                raise PeerUnreachable(heir, "is busy", maybe_executed=False)
+            return await send_missing(heir, keys, *arguments, **options)
+
+        with patch.object(node.handoff._transfer, "send_missing", fail_for_pages):
+            await site.stop(node_id)
+        assert node.has_stepped_aside
+
+    maintain(story)
+
+
+def test_a_full_replica_does_not_stop_the_repair_of_the_others() -> None:
+    async def story(site: Site) -> None:
+        n1, full, roomy = map(site.node, ("n1", "n2", "n3"))
+        keys = list(filter(n1.ownership.is_primary, map(str, range(30_000))))
+        for node in (full, roomy):
+            node.replica.apply_replicated = confirm  # type: ignore[method-assign, assignment]
+        for part in chunks(keys, 500):
+            await site.write(part)
+        part_of_full = full.shard.part("")
+        part_of_full.limit, part_of_full.credit = part_of_full.bytes, 0
+        full.shard.copies_dropped += 1
+        await asyncio.sleep(3)
+        assert all(roomy.shard.holds(key) for key in keys if "n3" in n1.ownership.holders(key).replicas)
+        lacking = sum(not (full.shard.holds(key) or roomy.shard.holds(key)) for key in keys)
+        assert n1.anti_entropy.under_replicated[""] == pytest.approx(lacking, rel=0.1)
+
+    def confirm(changes: Sequence[Change], *_: object) -> list[int]:
+        return [change.version for change in changes]
+
+    on_site(story)
 
 
 async def plant_deleted(site: Site) -> None:

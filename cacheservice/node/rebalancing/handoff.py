@@ -18,7 +18,8 @@ A node pauses while it lags itself. A key with an excluded owner keeps its mark,
 There is no final comparison of all keys, so a receiver must never confirm an entry that it has not stored.
 
 A partial handoff (cluster/reservations.py) sends only retained entries. It verifies and drops only those, and
-the missed keys, so it walks no partition without retained entries.
+the missed keys, so it walks no partition without retained entries. Only if replicas lack other entries does a
+node that steps aside also send these *sole copies*, for as long as it has time.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from cacheservice.node.rebalancing.plan import (
     MAX_BATCH_KEYS,
     Round,
     Selection,
+    add_by_heir,
     drop_unowned,
     evictable_and_durable,
     mark_keys,
@@ -138,6 +140,8 @@ class Handoff:
         """The last `Configuration.handoff` in which this node has sent all its entries."""
         self.has_unowned = False
         """Whether this node may have entries of keys whose writes it no longer receives."""
+        self.sends_sole_copies_until = 0
+        """The `Clock.now_ms` until which a node that steps aside sends the entries that only it has."""
         self.meter = HandoffMeter(node_id, 0, transfer)
         self._node_id = node_id
         self._shard = shard
@@ -158,6 +162,8 @@ class Handoff:
         self._has_selected = False
         self._position = 0
         """The position in the store at which `_purge` or `_select` resumes."""
+        self._sole_position = 0
+        """The same for `_send_sole_copies`."""
         self._wake = asyncio.Event()
         self.wake = self._wake.set
 
@@ -260,6 +266,8 @@ class Handoff:
             self._passes_done += 1
         if not current.is_whole:
             return
+        if current.is_partial and self.sends_sole_copies_until:
+            await self._send_sole_copies(current.term)
         await self._send_tombstones(current.term)
         await self._send_completions(current.term)
         await self._sync_disk()
@@ -429,6 +437,24 @@ class Handoff:
         """False for a second copy of an ordinary entry, which anti-entropy sends when there is room."""
         policy = self._shard.namespaces.of(key)
         return policy.is_retained or policy.is_strict or self._ownership.holders(key).targets[:1] == [node_id]
+
+    async def _send_sole_copies(self, term: int) -> None:
+        """Sends the heirs the entries that they lack, which take the room of spare replicas there."""
+        shard = self._shard
+        async for position, keys in self._steps(shard.store.keys_from(self._sole_position)):
+            if shard.clock.now_ms() >= self.sends_sole_copies_until:
+                break
+            by_heir: dict[str, list[str]] = {}
+            async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
+                add_by_heir(shard, self._ownership, part, by_heir)
+            for heir, own in by_heir.items():
+                for part in chunks(own, MAX_BATCH_KEYS):
+                    self._check(term)
+                    if shard.clock.now_ms() < self.sends_sole_copies_until:
+                        await self._transfer.send_missing(heir, part, term, if_room=True, are_used=False)
+            self._check(term)
+            self._sole_position = position
+        self.sends_sole_copies_until = 0
 
     async def _send_tombstones(self, term: int) -> None:
         """Sends the tombstones of those keys whose remaining copies are being merged."""

@@ -144,12 +144,16 @@ def evictable_and_durable(shard: Shard, keys: list[str]) -> list[str]:
     return [key for key in keys if shard.namespaces.awaits_disk(key) and shard.part(key).evicts]
 
 
+def is_next_primary(node_id: str, holders: Holders) -> bool:
+    return holders.heir == node_id or holders.targets[:1] == [node_id]
+
+
 def is_spare(shard: Shard, ownership: Ownership, key: str) -> bool:
     """Whether this node's entry is a second copy of a volatile key, before and after the handoff."""
     holders = ownership.holders(key)
     return (
         holders.primary not in ("", shard.node_id)
-        and holders.targets[:1] != [shard.node_id]
+        and not is_next_primary(shard.node_id, holders)
         and shard.namespaces.of(key).guarantee is Guarantee.VOLATILE
     )
 
@@ -165,6 +169,15 @@ def add_by_replica(
                 # A stand-in, lagging or not, would keep any other entry that is not among the missed keys.
                 if replica in holders.after_hints or shard.namespaces.of(key).is_retained:
                     by_replica.setdefault(replica, []).append(key)
+
+
+def add_by_heir(shard: Shard, ownership: Ownership, keys: list[str], by_heir: dict[str, list[str]]) -> None:
+    """Adds the keys that this node serves, and that a partial handoff leaves, to their heirs' lists."""
+    for key in keys:
+        holders = ownership.holders(key)
+        is_leaving = holders.primary == shard.node_id == holders.absentee
+        if is_leaving and holders.heir and not shard.namespaces.of(key).is_retained:
+            by_heir.setdefault(holders.heir, []).append(key)
 
 
 def add_by_holder(

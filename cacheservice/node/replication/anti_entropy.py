@@ -8,7 +8,7 @@ Heartbeats tell a primary when a member has dropped entries. It then does two th
 - It sends the other holders the keys that were read, and after a handoff its hottest and its newest quarter.
   They count these as used, and replicas get the entries that they lack.
 - It compares the other entries, all after a handoff and otherwise a sample first, and sends missing ones
-  until a replica has no more room. The share that is left gives the estimate in `status`.
+  to each replica until it has no more room. The share that is left gives the estimate in `status`.
 """
 
 from __future__ import annotations
@@ -86,6 +86,13 @@ class AntiEntropy:
         """Returns a number that changes whenever a member drops or refuses an entry for lack of memory."""
         return self._shard.dropped_for_room + sum(self._agreement.reports.dropped_for_room.values())
 
+    def may_lack_copies(self) -> bool:
+        """Whether replicas lack entries of this primary, or a handoff has yet to be swept."""
+        return any(self.under_replicated.values()) or self._has_moved()
+
+    def _has_moved(self) -> bool:
+        return self._ownership.configuration.full_handoff != self._swept_handoff and self.dropped() > 0
+
     async def _keep_following_reads(self) -> None:
         dropped, was_needed = 0, False
         while True:
@@ -139,7 +146,7 @@ class AntiEntropy:
         while True:
             await asyncio.sleep(PAUSE_SECONDS)
             handoff, now = self._ownership.configuration.full_handoff, self._shard.clock.now_ms()
-            has_moved = handoff != self._swept_handoff and self.dropped() > 0
+            has_moved = self._has_moved()
             is_short = any(self.under_replicated.values()) or self._refusals.lacks_room
             if has_moved or (now >= pause_until and (is_short or dropped != self.dropped())):
                 seen = self.dropped()
@@ -172,18 +179,19 @@ class AntiEntropy:
         return [key for rank, key in enumerate(ranked) if rank < count or versions[rank] >= oldest]
 
     async def _sweep_part(self, name: str, part: Store, handoff: int, *, is_thorough: bool) -> int:
-        """Repairs a partition's segments until a replica is full. Returns the number of keys seen."""
+        """Repairs a partition's segments while that restores copies. Returns the number of keys seen."""
         # Unless `is_thorough`, it stops after the first segment if that lacked no copy.
         is_thorough = is_thorough or self.under_replicated[name] > 0
         seen = missing = 0
+        full: set[str] = set()
         async for position, keys in Steps(
             self._shard.scheduler, "repair", part.ranked_keys_around(self._positions[name])
         ):
             self._positions[name] = position
-            lacked, missing = await self._repair(keys, handoff, are_read=False)
-            seen += len(keys)
-            is_thorough = is_thorough or lacked > 0
-            if missing or not is_thorough:
+            restored, lacking = await self._repair(keys, handoff, are_read=False, full=full)
+            seen, missing = seen + len(keys), missing + lacking
+            is_thorough = is_thorough or restored > 0
+            if not restored and (full or not is_thorough):
                 break
         self._estimate(name, len(part), seen, missing)
         return seen
@@ -199,8 +207,13 @@ class AntiEntropy:
         self._samples[name] = (all_missing, all_seen) if missing else (0.0, 0.0)
         self.under_replicated[name] = missing and max(missing, int(all_missing * entries / all_seen))
 
-    async def _repair(self, keys: Sequence[str], handoff: int, *, are_read: bool) -> tuple[int, int]:
-        """Sends the replicas the entries that they lack. Returns how many they lacked before, and now."""
+    async def _repair(
+        self, keys: Sequence[str], handoff: int, *, are_read: bool, full: set[str] | None = None
+    ) -> tuple[int, int]:
+        """Sends the replicas the entries that they lack, but none to the `full` ones, which it adds to.
+
+        Returns how many copies the others have got, and how many keys still lack one.
+        """
         while True:  # In a large cluster, no term lasts for a whole sweep.
             self._check(handoff)
             if not (are_read or self._ownership.configuration.is_whole):  # It would overlook missing copies.
@@ -208,13 +221,15 @@ class AntiEntropy:
                 continue
             term = self._ownership.term
             try:
-                return await self._repair_in(term, keys, are_read=are_read)
+                return await self._repair_in(term, keys, set() if full is None else full, are_read=are_read)
             except (PeerUnreachable, _Interrupted):
                 if term == self._ownership.term:
                     raise
 
-    async def _repair_in(self, term: int, keys: Sequence[str], *, are_read: bool) -> tuple[int, int]:
-        lacked, missing = 0, set[str]()
+    async def _repair_in(
+        self, term: int, keys: Sequence[str], full: set[str], *, are_read: bool
+    ) -> tuple[int, int]:
+        restored, missing = 0, set[str]()
         by_replica: dict[str, list[str]] = {}
         async for part in Steps(self._shard.scheduler, "repair", chunks(keys)):
             add_by_replica(self._shard, self._ownership, part, by_replica)
@@ -224,10 +239,15 @@ class AntiEntropy:
                 node_id, own, self._shard.versions(own), term, are_used=are_read, only_older=True
             )
             self._check_term(term)
-            lacked += len(lacking)
-            missing |= await self._send(node_id, lacking, term, if_room=not are_read)
+            if node_id in full:
+                missing.update(lacking)
+            elif refused := await self._send(node_id, lacking, term, if_room=not are_read):
+                missing |= refused
+                full.add(node_id)
+            else:
+                restored += len(lacking)
         self._check_term(term)
-        return lacked, len(missing)
+        return restored, len(missing)
 
     async def _send(self, node_id: str, keys: Sequence[str], term: int, *, if_room: bool) -> set[str]:
         """Returns the keys that the node still lacks. After a refusal, only smaller entries are tried."""

@@ -14,6 +14,7 @@ from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.rebalancing.colder import LARGE_BYTES, displace_colder, oldest_in_use
 from cacheservice.node.rebalancing.hints import Hints, hint_budget
+from cacheservice.node.rebalancing.plan import is_next_primary
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import large, merging, transactions
@@ -366,8 +367,10 @@ class Replica:
 
     def _may_displace(self, key: str) -> bool:
         """Whether an entry may evict colder ones: a handoff brings the copy that will be read."""
-        is_moving = self._ownership.configuration.is_moving
-        return is_moving and self._is_next_primary(key) and not self._shard.namespaces.awaits_disk(key)
+        current, namespaces = self._ownership.configuration, self._shard.namespaces
+        if not current.is_moving or (current.is_partial and not namespaces.of(key).is_retained):
+            return False  # A node that steps aside keeps such an entry, and the colder ones would be lost.
+        return self._is_next_primary(key) and not namespaces.awaits_disk(key)
 
     def _displace_for_small(self, changes: Sequence[Change], versions: list[int]) -> None:
         """Stores refused entries in place of ones that are colder than all of them. Updates `versions`."""
@@ -393,7 +396,7 @@ class Replica:
         return self._shard.staging.bytes > 0 and len(self._shard.staging.all_of(key)) > 0
 
     def _is_next_primary(self, key: str) -> bool:
-        return self._ownership.holders(key).targets[:1] == [self._node_id]
+        return is_next_primary(self._node_id, self._ownership.holders(key))
 
     def restore(
         self, changes: Sequence[Change], *, if_room: bool = True, is_drain: bool = False
