@@ -105,7 +105,7 @@ func kindOfStatus(failure *status.Status) pb.ErrorKind {
 		return pb.ErrorKind_ERROR_KIND_OTHER
 	case codes.Aborted:
 		for _, detail := range failure.Details() {
-			if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Domain == "cacheservice" {
+			if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Domain == "cacheservice" && info.Metadata["error_kind"] == "" {
 				return pb.ErrorKind_ERROR_KIND_OUTAGE // The cache has refused a nested load.
 			}
 		}
