@@ -509,6 +509,8 @@ class Restorer:
             except (InvalidFile, OSError) as error:
                 background.stop_reason = reason_of(error)
                 await in_thread(found.keep_snapshot, background.stop_reason)
+            if self.stats.left_out.has_irreplaceable:  # They may be from before an earlier change of a share.
+                await in_thread(found.keep_snapshot, "journaled or noeviction entries do not fit")
             if background.stop_reason and found.snapshot is not None:
                 reason = f"the rest was not read, because {background.stop_reason}"
                 self.stats.left_out.add_unread(reason, found.snapshot.footer.entries)

@@ -240,13 +240,13 @@ class Acceptor(ABC):
         self._is_going_away = True
         for pause in self._pauses.values():
             pause.cancel()
-        for listening in self._listening:
+        for listening in list(self._listening):
             asyncio.get_running_loop().remove_reader(listening)
             with suppress(OSError):
                 while self._accept_connection(listening):
                     pass
+            self._listening.remove(listening)
             listening.close()
-        self._listening.clear()
 
     async def stop_accepting(self) -> None:
         """Stops listening and abandons the TLS handshakes. Once it returns, no further connection appears."""
