@@ -90,13 +90,22 @@ class QueryEngine:
             await asyncio.shield(asyncio.to_thread(self.close))
 
     def _submit(self, query: str, parameters: Parameters, fetch: Fetch) -> Future[Result]:
-        self._reading = Reading()
-        self._running = self._thread.submit(self._execute, query, parameters, fetch)
-        return self._running
+        def work() -> None:
+            if running.set_running_or_notify_cancel():
+                try:
+                    running.set_result(self._execute(query, parameters, fetch))
+                except BaseException as error:
+                    running.set_exception(error)
+
+        # Not the executor's own future: Ctrl-C can end `submit` after the query has begun.
+        running: Future[Result] = Future()
+        self._reading, self._running = Reading(), running
+        self._thread.submit(work)
+        return running
 
     def _interrupt(self) -> None:
         # DuckDB forgets an interrupt that comes before its query has begun.
-        while self._running is not None and not self._running.done():
+        while self._running is not None and not (self._running.cancel() or self._running.done()):
             self._database.interrupt()
             self._reading.stop()
             wait([self._running], timeout=0.05)
