@@ -12,10 +12,10 @@ import pytest
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.client import ClientHost
+from cacheservice.client.loading.backend import ValueBackend
 from cacheservice.client.loading.load import enter_loads
 from cacheservice.errors import DeadlineExceeded, OriginBusy
 from cacheservice.limits import PERMIT_MS
-from cacheservice.node.shard.leases import Leases
 from cacheservice.testing import LocalCluster
 from cacheservice.v1.cluster_pb2 import Topology
 from tests.unit.client.conftest import Connect
@@ -107,7 +107,7 @@ async def test_a_query_in_a_thread_keeps_renewing_its_permit(
     address: str, connect: Connect, stack: AsyncExitStack, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     cache: Client = await connect(address)
-    began, may_end, kept, keep = Event(), Event(), list[int](), Leases.keep_permit
+    began, may_end, kept = Event(), Event(), list[int]()
     stack.callback(may_end.set)
     leased = renewed_loads(cache)
 
@@ -115,15 +115,19 @@ async def test_a_query_in_a_thread_keeps_renewing_its_permit(
         began.set()
         may_end.wait()
 
-    def note(leases: Leases, key: str, token: bytes, permit_ms: int) -> None:
-        kept.append(permit_ms)
-        keep(leases, key, token, permit_ms)
+    def note(send: Any) -> Any:
+        def noted(backend: ValueBackend, requests: Any, *others: Any) -> Any:
+            kept.extend(each.permit_ms for each in requests)
+            return send(backend, requests, *others)
+
+        return noted
 
     await cache.get("connects")
     await until(lambda: ClientHost(cache).known_topology().cluster_id)
     call = asyncio.create_task(cache.get_or_load("a", lambda _: asyncio.to_thread(query)))
     await until(began.is_set)
-    monkeypatch.setattr(Leases, "keep_permit", note)
+    for name in ("renew", "release"):
+        monkeypatch.setattr(ValueBackend, name, note(getattr(ValueBackend, name)))
     call.cancel()
     await until(lambda: len(kept) >= 3)
     assert set(kept) == {PERMIT_MS}
