@@ -689,7 +689,8 @@ func (l load) notStored(ctx context.Context, lease *driver.LeaseAt, err error, t
 
 // describe returns the error's text as far as a node accepts it.
 func describe(err error) string {
-	return cmp.Or(strings.ToValidUTF8(err.Error()[:min(len(err.Error()), maxFailureBytes)], ""), "unknown error")
+	text := fmt.Sprint(err) // It recovers if Error panics, as for a nil pointer. Nothing else would in this goroutine.
+	return cmp.Or(strings.ToValidUTF8(text[:min(len(text), maxFailureBytes)], ""), "unknown error")
 }
 
 func (l load) callLoader(watched *watchedContext) (data []byte, err error) {

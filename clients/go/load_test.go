@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -258,6 +259,14 @@ func TestPredicateDecidesUnlessItHasNoOpinionOrPanics(t *testing.T) {
 			f.is(errorOf(cache.GetOrLoad(f.ctx, f.key, returning("", fmt.Errorf("wrapped: %w", err)), StaleIfError(time.Hour))), want)
 			f.equal(f.isMissing(), err == sql.ErrConnDone)
 		}
+	})
+}
+
+func TestErrorThatIsANilPointerReachesItsCaller(t *testing.T) {
+	simulate(t, func(f fixture, _ *network) {
+		var failure *strconv.NumError // Its method Error panics.
+		_, err := f.cache.GetOrLoad(f.ctx, f.key, returning("", struct{ error }{failure}))
+		f.equal(err == error(struct{ error }{failure}), true)
 	})
 }
 
