@@ -1,6 +1,7 @@
 package cacheservice
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	sqldriver "database/sql/driver"
@@ -42,6 +43,8 @@ var (
 	outageSQLStates = []string{"08", "40", "53", "55P03", "57", "58"}
 	// These are MySQL's and MariaDB's for the same.
 	outageMySQLNumbers = []int{1040, 1041, 1053, 1203, 1205, 1213, 1226, 1317, 1927, 1969, 2002, 2003, 2006, 2013, 3024, 4031}
+	// These have the SQLSTATE 02000, with which a procedure says that it has found no row.
+	noDataMySQLNumbers = []int{1329, 1643}
 	// Nothing but their whole text identifies these results of errors.New.
 	sentinels = map[string]pb.ErrorKind{
 		"record not found":               answerError, // GORM
@@ -94,20 +97,25 @@ func (p predicate) kindOf(err error, depth int) pb.ErrorKind {
 		return kind
 	}
 	switch err := err.(type) {
+	case interface{ WrappedErrors() []error }: // The Unwrap of go-multierror hides them.
+		return p.kindOfGroup(err.WrappedErrors(), depth-1)
 	case interface{ Unwrap() error }:
 		return p.kindOf(err.Unwrap(), depth-1)
 	case interface{ Unwrap() []error }:
-		var kinds []pb.ErrorKind
-		for _, member := range err.Unwrap() {
-			kinds = append(kinds, p.kindOf(member, depth-1))
-		}
-		if slices.Contains(kinds, answerError) {
-			return answerError
-		} else if len(kinds) > 0 && !slices.Contains(kinds, otherError) {
-			return outageError
-		}
+		return p.kindOfGroup(err.Unwrap(), depth-1)
 	}
 	return otherError
+}
+
+func (p predicate) kindOfGroup(members []error, depth int) pb.ErrorKind {
+	var kinds []pb.ErrorKind
+	for _, member := range members {
+		kinds = append(kinds, p.kindOf(member, depth))
+	}
+	if slices.Contains(kinds, answerError) {
+		return answerError
+	}
+	return outageIf(len(kinds) > 0 && !slices.Contains(kinds, otherError))
 }
 
 // ownKind ignores the errors that err wraps.
@@ -144,7 +152,7 @@ func ownKind(err error) pb.ErrorKind {
 	switch timeout, ok := err.(interface{ Timeout() bool }); {
 	case ok && timeout.Timeout(), slices.Contains(lostConnections, err):
 		return outageError
-	case err == sql.ErrNoRows, name == "ent.NotFoundError":
+	case isNoRows(err), name == "ent.NotFoundError":
 		return answerError
 	case name == "connect.Error":
 		if code, ok := connectCode(err); ok {
@@ -155,12 +163,20 @@ func ownKind(err error) pb.ErrorKind {
 			return sqlKind(refusal.SQLState())
 		}
 		return outageIf(!errors.Is(err, context.Canceled))
+	case name == "mysql.MySQLError" && slices.Contains(noDataMySQLNumbers, number(value, "Number")):
+		return answerError
 	case name == "mysql.MySQLError":
 		return outageIf(slices.Contains(outageMySQLNumbers, number(value, "Number")))
 	case name == "errors.errorString":
 		return sentinels[err.Error()]
 	}
 	return unknownError
+}
+
+// isNoRows is errors.Is without the errors that err wraps.
+func isNoRows(err error) bool {
+	matcher, ok := err.(interface{ Is(error) bool })
+	return err == sql.ErrNoRows || ok && matcher.Is(sql.ErrNoRows)
 }
 
 func outageIf(isOutage bool) pb.ErrorKind {
@@ -203,7 +219,8 @@ func httpStatus(err error, name string, value reflect.Value) int {
 	if name == "echo.HTTPError" || name == "fiber.Error" || name == "googleapi.Error" {
 		return number(value, "Code")
 	}
-	return number(value, "StatusCode")
+	response := reflect.Indirect(fieldOf(value, "Response")) // An http.Response, as in oauth2 and go-github.
+	return cmp.Or(number(value, "StatusCode"), number(value, "HTTPStatusCode"), number(response, "StatusCode"))
 }
 
 // connectCode calls a method whose result has a type of Connect's own, with the numbers of gRPC.
@@ -219,18 +236,23 @@ func typeOf(err error) (string, reflect.Value) {
 	return strings.TrimPrefix(reflect.TypeOf(err).String(), "*"), reflect.Indirect(reflect.ValueOf(err))
 }
 
+// fieldOf returns a field of a struct, or the zero Value.
+func fieldOf(value reflect.Value, name string) (found reflect.Value) {
+	if value.Kind() == reflect.Struct {
+		if field, ok := value.Type().FieldByName(name); ok {
+			found, _ = value.FieldByIndexErr(field.Index) // An embedded pointer may be nil.
+		}
+	}
+	return found
+}
+
 // number returns an integer field of a struct, or 0.
 func number(value reflect.Value, name string) int {
-	if value.Kind() != reflect.Struct {
-		return 0
-	}
-	if field, ok := value.Type().FieldByName(name); ok {
-		switch found, _ := value.FieldByIndexErr(field.Index); { // An embedded pointer may be nil.
-		case found.CanInt():
-			return int(found.Int())
-		case found.CanUint():
-			return int(found.Uint())
-		}
+	switch found := fieldOf(value, name); {
+	case found.CanInt():
+		return int(found.Int())
+	case found.CanUint():
+		return int(found.Uint())
 	}
 	return 0
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"net/http"
 	"net/url"
 	"os"
 	"syscall"
@@ -37,6 +38,29 @@ type withField struct {
 	StatusCode int
 }
 
+// withResponse is like the errors of oauth2 and go-github.
+type withResponse struct {
+	error
+	Response *http.Response
+}
+
+// withLongField is like those of stripe-go and go-openai.
+type withLongField struct {
+	error
+	HTTPStatusCode int
+}
+
+// multiError is like that of go-multierror, whose Unwrap does not lead to its members.
+type multiError []error
+
+func (e multiError) Error() string          { return "several errors" }
+func (e multiError) Unwrap() error          { return errors.New("a chain") }
+func (e multiError) WrappedErrors() []error { return e }
+
+type noSuchUser struct{ error }
+
+func (noSuchUser) Is(target error) bool { return target == sql.ErrNoRows }
+
 type endless struct{ error }
 
 func (e endless) Unwrap() error { return e }
@@ -51,16 +75,20 @@ func TestKindsOfErrors(t *testing.T) {
 			withStatus{plain, 408}, withStatus{plain, 429}, withStatus{sql.ErrNoRows, 500}, withStatus{timeout, 0},
 			status.Error(codes.Unavailable, ""), status.Error(codes.ResourceExhausted, ""),
 			ErrOriginBusy, ErrLoadFailed, ErrUnavailable, ErrOverloaded, errors.Join(timeout, ErrOriginBusy),
+			withResponse{plain, &http.Response{StatusCode: 503}}, multiError{timeout, sql.ErrConnDone},
 		},
 		answerError: {
 			sql.ErrNoRows, errors.New("record not found"), withSQLState("P0002"), withStatus{timeout, 404}, &withField{plain, 403},
 			status.Error(codes.NotFound, ""), status.Error(codes.PermissionDenied, ""), errors.Join(timeout, plain, sql.ErrNoRows),
+			&url.Error{Err: &withResponse{plain, &http.Response{StatusCode: 401}}}, &withLongField{plain, 404},
+			multiError{sql.ErrNoRows, sql.ErrTxDone}, noSuchUser{plain},
 		},
 		otherError: {
 			plain, context.Canceled, io.EOF, os.ErrNotExist, syscall.EACCES, withSQLState("42501"), withStatus{plain, 302},
 			&net.DNSError{UnwrapErr: context.Canceled}, &net.OpError{Err: context.Canceled}, &url.Error{Err: plain},
 			status.Error(codes.Internal, ""), status.Error(codes.Canceled, ""), ErrPermissionDenied, ErrCacheMiss,
 			errors.Join(timeout, plain), KeyErrors{}, fmt.Errorf("only its text: %v", timeout), endless{plain},
+			withResponse{plain, nil}, multiError{timeout, plain},
 		},
 	} {
 		for _, err := range list {
