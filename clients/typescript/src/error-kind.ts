@@ -46,7 +46,8 @@ const BY_CODE = kinds(
     ...["P1001", "P1002", "P1008", "P1017", "P2024", "P2034", "P2037"],
     ...["DatabaseNotReachable", "ConnectionClosed", "SocketTimeout", "TooManyConnections"],
   ],
-  ["P2001", "P2025"],
+  // Prisma and tRPC
+  ["P2001", "P2025", "UNAUTHORIZED", "FORBIDDEN", "NOT_FOUND"],
 );
 
 const BY_NAME = kinds(
@@ -54,11 +55,12 @@ const BY_NAME = kinds(
     ...["TimeoutError", "KnexTimeoutError", "SequelizeTimeoutError", "SequelizeConnectionAcquireTimeoutError"],
     ...["MongoNetworkError", "MongoNetworkTimeoutError", "MongoServerSelectionError", "MongooseServerSelectionError"],
     ...["MongoOperationTimeoutError", "MongoWaitQueueTimeoutError", "MongoPoolClearedError"],
+    "MaxRetriesPerRequestError", // ioredis
   ],
   ["SequelizeEmptyResultError", "EntityNotFoundError", "DocumentNotFoundError", "NotFoundError"],
 );
 
-/** Nothing but their whole text identifies these errors of node-postgres, mysql2 and Axios. */
+/** Nothing but their whole text identifies these errors of node-postgres, mysql2, Axios, Kysely and pg-promise. */
 const BY_MESSAGE = kinds(
   [
     "Connection terminated unexpectedly",
@@ -71,8 +73,11 @@ const BY_MESSAGE = kinds(
     "Can't add new command when connection is in closed state",
     "stream has been aborted",
   ],
-  [],
+  ["no result", "No data returned from the query."],
 );
+
+/** The `digest` of what `notFound`, `forbidden`, `unauthorized` and `redirect` throw in Next.js. */
+const NEXT_ANSWERS = /^NEXT_(HTTP_ERROR_FALLBACK|NOT_FOUND|REDIRECT)/;
 
 /** PostgreSQL's classes and codes for connections, deadlocks, resources, timeouts, shutdowns and disks. */
 const OUTAGE_SQL_STATES = /^(08|40|53|55P03|57|58)/;
@@ -130,10 +135,13 @@ function ownKind(error: Thrown): ErrorKind | undefined {
   if (isGrpc) return BY_GRPC_CODE.get(code) ?? OTHER;
   if (typeof error.severity === "string" && typeof code === "string") return sqlKind(code);
   if (typeof error.sqlState === "string" && error.errno > 0)
-    return outageIf(OUTAGE_MYSQL_NUMBERS.includes(error.errno));
+    return error.sqlState === "02000" ? ANSWER : outageIf(OUTAGE_MYSQL_NUMBERS.includes(error.errno));
+  if (typeof error.digest === "string" && NEXT_ANSWERS.test(error.digest)) return ANSWER;
+  if (code === "ENOENT" && error.syscall === "connect") return OUTAGE; // A server that stops removes its Unix socket.
   if (name === "MongoServerError") return outageIf(OUTAGE_MONGO_CODES.includes(code));
   if (code === "P2010" && typeof error.meta?.code === "string") return sqlKind(error.meta.code); // A raw query in Prisma 6.
-  return BY_CODE.get(code ?? error.errorCode ?? error.kind) ?? BY_NAME.get(name) ?? BY_MESSAGE.get(error.message);
+  const text = typeof error.message === "string" && error.message.split(" - ").at(-1); // Knex puts the query before it.
+  return BY_CODE.get(code ?? error.errorCode ?? error.kind) ?? BY_NAME.get(name) ?? BY_MESSAGE.get(text);
 }
 
 /** Returns the error's status if it is 400 to 599. */
