@@ -10,7 +10,7 @@ use protos::cacheservice::v1::{
 };
 use tokio::time::error::Elapsed;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Status};
+use tonic::{Request, Status, TimeoutExpired};
 
 #[allow(dead_code)]
 mod protos {
@@ -86,15 +86,18 @@ async fn get_or_load(
 fn kind_of(error: &(dyn std::error::Error + 'static)) -> ErrorKind {
     use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, TimedOut};
     for cause in successors(Some(error), |each| each.source()).take(10) {
-        if let Some(status) = cause.downcast_ref() {
-            return kind_of_status(status);
+        // tonic reports a timeout as Cancelled and a lost connection as Unknown, each with its source.
+        let kind = cause.downcast_ref().map(kind_of_status);
+        if let Some(kind @ (ErrorKind::Outage | ErrorKind::Answer)) = kind {
+            return kind;
         }
         let io_kind = cause.downcast_ref().map(io::Error::kind);
         let is_lost = matches!(
             io_kind,
             Some(BrokenPipe | ConnectionRefused | ConnectionReset)
         );
-        if is_lost || io_kind == Some(TimedOut) || cause.is::<Elapsed>() {
+        let is_late = cause.is::<Elapsed>() || cause.is::<TimeoutExpired>();
+        if is_lost || is_late || io_kind == Some(TimedOut) {
             return ErrorKind::Outage;
         }
     }
