@@ -142,7 +142,7 @@ def test_a_recipe_tells_errors_apart_and_outlives_its_caller(source: str, main: 
     program, language = tmp_path / "clients/stubs" / source, source.partition("/")[0]
     replacement = ROOT / "tests/e2e/recipe_mains" / f"{language}.txt"
     program.write_text(program.read_text().partition(main)[0] + replacement.read_text())
-    with stale_entries(["outage", "nested", "answer", "other"]) as (address, cache):
+    with stale_entries(["outage", "nested", "answer", "other", "late"]) as (address, cache):
         commands = commands_for(language).replace("127.0.0.1:7700", address)
         printed = subprocess.check_output(["sh", "-ec", commands], cwd=tmp_path, text=True)
         assert printed.endswith("outage: old\nnested: old\nanswer: error\nother: error\nleft: Ada\n")

@@ -61,8 +61,9 @@ func cached(ctx context.Context, cache pb.CacheServiceClient, key string, load l
 		return value, exists, nil
 	}
 	release := &pb.ReleaseLeaseRequest{Key: key, LeaseToken: token}
-	if ctx.Err() == nil { // A caller that has gone says nothing about the database.
-		release.Error, release.ErrorKind = fmt.Sprintf("%T", err), kindOf(err)
+	// Unless it is an answer, the error may only mean that the caller has gone.
+	if kind := kindOf(err); kind == pb.ErrorKind_ERROR_KIND_ANSWER || ctx.Err() == nil {
+		release.Error, release.ErrorKind = fmt.Sprintf("%T", err), kind
 	}
 	if old := quietly(cache.ReleaseLease(ending, release)).GetFallback(); old != nil && release.Error != "" {
 		return old.Value, old.Outcome != pb.GetOutcome_GET_OUTCOME_ABSENT, nil

@@ -53,14 +53,26 @@ type sqlState string
 func (s sqlState) Error() string    { return string(s) }
 func (s sqlState) SQLState() string { return string(s) }
 
-func TestOnlyAnOutageGetsTheOldValue(t *testing.T) {
+func newStub(t *testing.T) pb.CacheServiceClient {
 	address, _, _ := strings.Cut(os.Getenv("CACHESERVICE_TARGET"), ",")
 	if address == "" {
 		t.Skip("CACHESERVICE_TARGET is not set")
 	}
 	conn := must(connect(address, string(must(os.ReadFile("../../../service-config-no-hedging.json")))))
-	defer conn.Close()
-	cache := pb.NewCacheServiceClient(conn)
+	t.Cleanup(func() { conn.Close() })
+	return pb.NewCacheServiceClient(conn)
+}
+
+func staleKey(t *testing.T, cache pb.CacheServiceClient) string {
+	key := "stubs:" + rand.Text()
+	must(cache.Set(t.Context(), &pb.SetRequest{Key: key, Value: []byte("old"), TtlSeconds: 0.001, StaleSeconds: 600}))
+	for must(cache.Get(t.Context(), &pb.GetRequest{Key: key})).Outcome == pb.GetOutcome_GET_OUTCOME_HIT {
+	}
+	return key
+}
+
+func TestOnlyAnOutageGetsTheOldValue(t *testing.T) {
+	cache := newStub(t)
 	_, refused := net.Dial("tcp", "127.0.0.1:1")
 	busy := must(status.New(codes.Aborted, "").WithDetails(&errdetails.ErrorInfo{Domain: "cacheservice"})).Err()
 	for failure, isOutage := range map[error]bool{
@@ -70,15 +82,28 @@ func TestOnlyAnOutageGetsTheOldValue(t *testing.T) {
 		status.Error(codes.PermissionDenied, ""): false,
 		status.Error(codes.Aborted, ""):          false,
 	} {
-		key := "stubs:" + rand.Text()
-		must(cache.Set(t.Context(), &pb.SetRequest{Key: key, Value: []byte("old"), TtlSeconds: 0.001, StaleSeconds: 600}))
-		for must(cache.Get(t.Context(), &pb.GetRequest{Key: key})).Outcome == pb.GetOutcome_GET_OUTCOME_HIT {
-		}
-		value, _, err := cached(t.Context(), cache, key, func(context.Context) ([]byte, bool, error) {
+		value, _, err := cached(t.Context(), cache, staleKey(t, cache), func(context.Context) ([]byte, bool, error) {
 			return nil, false, fmt.Errorf("query: %w", failure)
 		})
 		if isOutage && string(value) != "old" || !isOutage && !errors.Is(err, failure) {
 			t.Errorf("%v: got %q, %v", failure, value, err)
+		}
+	}
+}
+
+func TestAnswerEndsTheStalePeriodEvenIfItsCallerHasGone(t *testing.T) {
+	cache := newStub(t)
+	for failure, want := range map[error]pb.GetOutcome{
+		sql.ErrNoRows: pb.GetOutcome_GET_OUTCOME_MISS, context.Canceled: pb.GetOutcome_GET_OUTCOME_STALE,
+	} {
+		key := staleKey(t, cache)
+		ctx, leave := context.WithCancel(t.Context())
+		_, _, err := cached(ctx, cache, key, func(context.Context) ([]byte, bool, error) {
+			leave()
+			return nil, false, failure
+		})
+		if got := must(cache.Get(t.Context(), &pb.GetRequest{Key: key})).Outcome; err != failure || got != want {
+			t.Errorf("%v: got %v, and then %v", failure, err, got)
 		}
 	}
 }

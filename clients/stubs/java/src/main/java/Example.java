@@ -56,10 +56,12 @@ public class Example {
       value = load.call();
     } catch (Exception error) {
       var release = ReleaseLeaseRequest.newBuilder().setKey(key).setLeaseToken(token);
-      // A caller that has gone says nothing about the database.
-      if (!Context.current().isCancelled()) release.setError(error.getClass().getName()).setErrorKind(kindOf(error));
+      var kind = kindOf(error);
+      // Unless it is an answer, the error may only mean that the caller has gone.
+      var hasFailed = kind == ErrorKind.ERROR_KIND_ANSWER || !Context.current().isCancelled();
+      if (hasFailed) release.setError(error.getClass().getName()).setErrorKind(kind);
       var released = endLease(() -> cache.withDeadlineAfter(5, TimeUnit.SECONDS).releaseLease(release.build()));
-      if (released == null || !released.hasFallback()) throw error;
+      if (!hasFailed || released == null || !released.hasFallback()) throw error;
       var old = released.getFallback();
       return old.getOutcome() == GetOutcome.GET_OUTCOME_ABSENT ? null : old.getValue();
     }
