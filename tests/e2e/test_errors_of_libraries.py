@@ -59,6 +59,14 @@ def wrapped_by_sqlalchemy(error: Exception) -> Exception:
     return caused(sqlalchemy.exc.OperationalError("SELECT 1", None, error), error)
 
 
+def of_mysql(number: int, state: str) -> Exception:
+    """Returns what PyMySQL makes of a server's error packet."""
+    with pytest.raises(pymysql.OperationalError) as raised:
+        pymysql.err.raise_mysql_exception(b"\xff" + number.to_bytes(2, "little") + f"#{state}text".encode())
+    error: Exception = raised.value
+    return error
+
+
 def its_own_cause() -> Exception:
     error = ValueError()
     return caused(error, error)
@@ -80,6 +88,7 @@ KINDS: dict[int, list[BaseException]] = {
         psycopg2.errors.TooManyConnections(),
         psycopg2.pool.PoolError(),
         sqlite3.OperationalError("database is locked"),
+        of_mysql(3024, "HY000"),
         django.db.OperationalError(),
         caused(django.db.InterfaceError(), psycopg2.InterfaceError("connection already closed")),
         sqlalchemy.exc.TimeoutError(),
@@ -95,6 +104,8 @@ KINDS: dict[int, list[BaseException]] = {
         django.core.exceptions.PermissionDenied(),
         django.core.exceptions.ObjectDoesNotExist(),
         sqlalchemy.exc.NoResultFound(),
+        of_mysql(1643, "02000"),
+        django.db.OperationalError(1329, "No data"),
         of_httpx(401),
         of_requests(404),
         HTTPException(403),
@@ -112,6 +123,9 @@ KINDS: dict[int, list[BaseException]] = {
         psycopg2.InterfaceError("cursor already closed"),
         pymysql.OperationalError(1142, "SELECT command denied"),
         wrapped_by_sqlalchemy(pymysql.OperationalError(1142, "SELECT command denied")),
+        of_mysql(30001, "45000"),
+        wrapped_by_sqlalchemy(of_mysql(30001, "45000")),
+        caused(django.db.OperationalError(30001, "text"), of_mysql(30001, "45000")),
         django.db.IntegrityError(),
         redis.AuthenticationError(),
         requests.exceptions.MissingSchema(),

@@ -77,6 +77,9 @@ _MYSQL_OUTAGES: Final = (1040, 1205, 2002, 2003, 2005, 2006, 2013, 3024)
 """Connector/Python raises these as other errors than OperationalError."""
 _MYSQL_REFUSALS: Final = (1044, 1142, 1143, 1227, 1370, 1644)
 """Missing privileges, and a procedure's SIGNAL. MySQL's drivers raise them as OperationalError."""
+_MYSQL_NO_ROWS: Final = (1329, 1643)
+_SQLSTATE_SIGNALLED: Final = "45000"
+"""That of a procedure's SIGNAL, which may choose any number."""
 _AWS_OUTAGES: Final = ("Throttl", "Throughput", "RequestLimitExceeded", "RequestTimeout", "TooManyRequests")
 """Parts of the codes with which AWS reports an overload under status 400."""
 
@@ -176,8 +179,12 @@ def _of_database(error: Any, names: list[str]) -> ErrorKind | None:
     if getattr(error, "connection_invalidated", False):  # SQLAlchemy has recognized a lost connection.
         return OUTAGE
     if any(name.endswith(".OperationalError") for name in names):  # PEP 249.
-        arguments = getattr(getattr(error, "orig", None) or error, "args", ())
-        return OTHER if arguments and arguments[0] in _MYSQL_REFUSALS else OUTAGE
+        original = getattr(error, "orig", None) or error
+        number = next(iter(getattr(original, "args", ())), None)
+        states = [getattr(each, "sqlstate", None) for each in (original, error.__cause__)]
+        if number in _MYSQL_NO_ROWS:
+            return ANSWER
+        return OTHER if number in _MYSQL_REFUSALS or _SQLSTATE_SIGNALLED in states else OUTAGE
     if "mysql.Error" in names and error.errno in _MYSQL_OUTAGES:
         return OUTAGE
     if "psycopg2.InterfaceError" in names or "asyncpg.InterfaceError" in names:
