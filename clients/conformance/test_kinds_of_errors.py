@@ -114,7 +114,10 @@ async def test_an_answer_in_the_background_ends_the_stale_value(
     await until_stored(raw, key, "MISS")
 
 
-async def test_an_answer_is_repeated_if_its_release_fails(adapter: Adapter, key: str) -> None:
+@pytest.mark.parametrize("is_answer", [True, False], ids=["answer", "value"])
+async def test_the_end_of_a_load_is_repeated_if_the_connection_is_broken(
+    adapter: Adapter, key: str, is_answer: bool
+) -> None:
     proxy, front, back = Proxy(), free_port(), free_port()
     async with (
         proxy.listening("127.0.0.1", front, back),
@@ -126,9 +129,14 @@ async def test_an_answer_is_repeated_if_its_release_fails(adapter: Adapter, key:
         call = client("get_or_load", key=key)
         await client.next_load()
         with proxy.severed():
-            await end_with(client, call.id, ANSWER)
-            assert await result_of(call) == ERROR
-        await until_stored(raw, key, "MISS")
+            with pytest.raises(CallError):  # So the client knows that it has no connection.
+                await client("get", key=key)
+            if is_answer:
+                await end_with(client, call.id, ANSWER)
+            else:
+                await client("loaded", call=call.id, value="new")
+            assert await result_of(call) == (ERROR if is_answer else "new")
+        await until_stored(raw, key, "MISS" if is_answer else "HIT")
 
 
 @pytest.mark.parametrize(("kind", "result"), [(OUTAGE, 1), (ANSWER, ERROR), (OTHER, 1)])

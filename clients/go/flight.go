@@ -22,6 +22,8 @@ import (
 const (
 	maxLeaseWaits = 64    // Requests that nodes hold at a time. Further keys are polled in batches.
 	maxRefreshes  = 1_000 // In the background. Further stale values are returned without a refresh.
+
+	maxUnstoredBytes = 64 << 20 // Of loaded values whose Set is being repeated. Further ones are dropped.
 )
 
 // loads has what a client's callers of GetOrLoad share.
@@ -41,6 +43,8 @@ type loads struct {
 	mutex     sync.Mutex
 	flights   map[string]*flight // The latest of each key.
 	polls     sync.Map           // From pollKey to *poll.
+
+	unstoredBytes atomic.Int64
 }
 
 // flight is a load that other callers can wait for. Without a lease, it may get further loaders; the first to end counts.

@@ -671,13 +671,27 @@ func (l load) end(ctx context.Context, lease *driver.LeaseAt, result outcome, to
 	}
 	request.LeaseToken, request.LoadSeconds = lease.Token, seconds(took)
 	sentAt := l.clock.Add(1)
-	if response, err := l.cluster.run(ctx, setCall(request)); err != nil {
+	if response, err := l.cluster.run(ctx, setCall(request)); isTransient(err) {
+		go l.storeLater(ctx, lease, request, err)
+	} else if err != nil {
 		l.notStored(ctx, lease, err, isTooLarge(err))
 	} else if set := response.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||
 		set.GetReason() == driver.NotStoredReason_NOT_STORED_REASON_NO_TTL {
 		result.storedAt = sentAt // The lease shows that nobody wrote the key during the load.
 	}
 	return result
+}
+
+// storeLater repeats a Set that has reached no node. Otherwise the key's callers would wait until the lease expires.
+func (l load) storeLater(ctx context.Context, lease *driver.LeaseAt, request *driver.SetRequest, err error) {
+	size := int64(len(request.Value) + len(request.Key))
+	defer l.unstoredBytes.Add(-size)
+	if l.unstoredBytes.Add(size) <= maxUnstoredBytes {
+		err = l.cluster.resend(ctx, l.key, setCall(request).operation)
+	}
+	if err != nil && l.life.Err() == nil {
+		l.notStored(ctx, lease, err, isTooLarge(err))
+	}
 }
 
 func (l load) notStored(ctx context.Context, lease *driver.LeaseAt, err error, tooLarge bool) {

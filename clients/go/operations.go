@@ -109,8 +109,8 @@ func (c *cluster) release(ctx context.Context, key string, token []byte) {
 	c.sendRelease(ctx, &driver.ReleaseLeaseRequest{Key: key, LeaseToken: token})
 }
 
-// answerPauses come before the repeats of a release that reports an answer.
-var answerPauses = []time.Duration{100 * time.Millisecond, 500 * time.Millisecond, 2 * time.Second, 5 * time.Second}
+// repeatPauses come before the repeats of a Set or a release that ends a load.
+var repeatPauses = []time.Duration{100 * time.Millisecond, 500 * time.Millisecond, 2 * time.Second, 5 * time.Second}
 
 // sendRelease returns nil if the call fails. It then repeats an answer in the background, because a node that has missed
 // it would serve the old value in the next outage.
@@ -118,15 +118,22 @@ func (c *cluster) sendRelease(ctx context.Context, request *driver.ReleaseLeaseR
 	operation := &driver.KeyOperation{Operation: &driver.KeyOperation_Release{Release: request}}
 	result, err := c.run(ctx, &call{key: request.Key, operation: operation})
 	if request.ErrorKind == answerError && isOutage(err) {
-		go func() {
-			for _, pause := range answerPauses {
-				if !sleep(c.life, pause) || !isOutage(c.execute(ctx, &call{key: request.Key, operation: operation})) {
-					return
-				}
-			}
-		}()
+		go c.resend(ctx, request.Key, operation)
 	}
 	return result.GetRelease()
+}
+
+// resend sends an operation with a lease's token again while it meets an outage, and returns its last error.
+func (c *cluster) resend(ctx context.Context, key string, operation *driver.KeyOperation) (err error) {
+	for _, pause := range repeatPauses {
+		if !sleep(c.life, pause) {
+			return ErrClosed
+		}
+		if err = c.execute(ctx, &call{key: key, operation: operation}); !isOutage(err) {
+			break
+		}
+	}
+	return err
 }
 
 func hasValue(outcome pb.GetOutcome) bool {

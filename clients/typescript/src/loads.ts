@@ -37,7 +37,10 @@ const FIRST_RENEWAL_MS = 250;
 const MAX_RENEWAL_PAUSE_MS = 750;
 /** For which a node keeps a load's permit after a renewal, so that a process that ends loses it. */
 const PERMIT_MS = 2500;
-const ANSWER_PAUSES_MS = [100, 500, 2000, 5000];
+/** Before the repeats of a Set or a release that ends a load. */
+const REPEAT_PAUSES_MS = [100, 500, 2000, 5000];
+/** Of loaded values whose Set is being repeated. Further ones are dropped. */
+const MAX_UNSTORED_BYTES = 64 << 20;
 const MAX_ERROR_BYTES = 1024;
 /** The result of a caller that has got no place in an outage. */
 const HELD_BACK = Symbol();
@@ -179,6 +182,7 @@ export class Loads {
   readonly #running = new Set<Promise<Loaded>>();
   readonly #polls = new Map<string, Promise<{ sentAt: number; read?: LeasedRead }>>();
   readonly #origins = new OutageOrigins();
+  #unstoredBytes = 0;
 
   constructor(
     private readonly router: Router,
@@ -583,9 +587,21 @@ export class Loads {
       const { outcome, reason } = result.set!;
       if (outcome === pb.SetOutcome.STORED || reason === driver.NotStoredReason.NO_TTL) return now;
     } catch (cause) {
-      this.#notCached(job, lease, cause, isTooLarge(cause));
+      void this.#storeLater(job, lease, set, cause);
     }
     return undefined;
+  }
+
+  /** Repeats a Set if it has reached no node. Otherwise the key's callers would wait until the lease expires. */
+  async #storeLater(job: Job<unknown>, lease: Lease, set: driver.SetRequest, cause: unknown): Promise<void> {
+    const bytes = set.value.length + set.key.length;
+    const isLost = cause instanceof UnavailableError || cause instanceof DeadlineExceededError;
+    if (isLost && this.#unstoredBytes + bytes <= MAX_UNSTORED_BYTES) {
+      this.#unstoredBytes += bytes;
+      cause = await this.#repeat(job.key, { set }, Effect.Idempotent);
+      this.#unstoredBytes -= bytes;
+    }
+    if (cause) this.#notCached(job, lease, cause, isTooLarge(cause));
   }
 
   #notCached({ key }: Job<unknown>, lease: Lease, cause: unknown, tooLarge: boolean): void {
@@ -643,20 +659,27 @@ export class Loads {
     const kept = stillLoading && { stillLoading, permitMs: PERMIT_MS };
     const release = driver.ReleaseLeaseRequest.create({ key, leaseToken: lease.token, waitedMs, ...kept, ...failure });
     const result = await this.router.operation(key, { release }, Effect.None).catch((error) => {
-      if (release.errorKind === pb.ErrorKind.ANSWER && isOutage(error)) this.#repeatAnswer(release, 0);
+      // A node that has missed an answer would serve the old value in the next outage.
+      if (release.errorKind === pb.ErrorKind.ANSWER && isOutage(error))
+        void this.#repeat(key, { release }, Effect.None);
     });
     if (stillLoading) void loading.then(() => this.router.onUnwantedLease(key, lease.token, { waitedMs }));
     return result?.release;
   }
 
-  /** A node that has missed an answer would serve the old value in the next outage. */
-  #repeatAnswer(release: driver.ReleaseLeaseRequest, repeats: number): void {
-    if (this.closed.aborted || repeats === ANSWER_PAUSES_MS.length) return;
-    const repeat = () =>
-      this.router.operation(release.key, { release }, Effect.None).catch((error) => {
-        if (isOutage(error)) this.#repeatAnswer(release, repeats + 1);
-      });
-    setTimeout(repeat, ANSWER_PAUSES_MS[repeats]).unref();
+  /** Sends an operation with a lease's token again while it meets an outage, and returns its last error. */
+  async #repeat(key: string, operation: driver.KeyOperation, effect: Effect): Promise<unknown> {
+    let error: unknown;
+    for (const pauseMs of REPEAT_PAUSES_MS) {
+      await new Promise((resolve) => setTimeout(resolve, pauseMs).unref());
+      if (this.closed.aborted) return undefined;
+      error = await this.router.operation(key, operation, effect).then(
+        () => undefined,
+        (cause) => cause,
+      );
+      if (!isOutage(error)) break;
+    }
+    return error;
   }
 
   #report(message: string, cause: unknown): void {
