@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Get, Set
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy
@@ -144,9 +145,50 @@ def test_a_node_that_steps_aside_hands_over_what_only_it_has_so_that_a_scan_cost
     maintain(story)
 
 
-def test_sole_copies_do_not_take_the_time_for_stepping_aside() -> None:
+def delay_handoff(node: Node, seconds: float) -> None:
+    """As if the retained entries took that long. The node has 60 s to stop."""
+    select = node.handoff._select
+
+    async def select_late(*arguments: Any) -> None:
+        await asyncio.sleep(seconds)
+        await select(*arguments)
+
+    node.handoff._select = select_late  # type: ignore[method-assign, assignment]
+
+
+def test_sole_copies_are_handed_over_after_slow_earlier_steps() -> None:
+    async def story(site: Site) -> None:
+        node_id, before = await fill_until_sole_copies(site), served(site)
+        delay_handoff(site.node(node_id), 20)
+        await site.stop(node_id)
+        assert site.configuration.keeps_places
+        assert served(site) == before
+
+    maintain(story)
+
+
+def test_a_copy_that_was_dropped_since_the_last_sweep_is_handed_over() -> None:
+    async def story(site: Site) -> None:
+        n1 = site.node("n1")
+        await site.write(keys := list(filter(n1.ownership.is_primary, map(str, range(10_000)))))
+        replica = site.node(n1.ownership.holders(keys[0]).replicas[0]).shard
+        replica.copies_dropped += 1  # This causes a sweep, and the next one has to wait.
+        await asyncio.sleep(2)
+        assert not n1.anti_entropy.may_lack_copies()
+        replica.discard(keys[0])
+        replica.copies_dropped += 1
+        await site.stop("n1")
+        assert site.configuration.keeps_places
+        assert replica.holds(keys[0])
+
+    on_site(story)
+
+
+@pytest.mark.parametrize("delay", [0, 50])
+def test_sole_copies_do_not_take_the_time_for_stepping_aside(delay: float) -> None:
     async def story(site: Site) -> None:
         node = site.node(node_id := await fill_until_sole_copies(site))
+        delay_handoff(node, delay)
         send_missing = node.handoff._transfer.send_missing
 
         async def fail_for_pages(heir: str, keys: list[str], *arguments: Any, **options: Any) -> list[str]:

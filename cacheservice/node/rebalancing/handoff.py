@@ -72,6 +72,8 @@ QUARTERS = 4
 """Number of parts in which the entries are sent, so that those most likely to be read arrive first."""
 HOT_QUARTERS = 2
 """Number of quarters, from the hottest, whose entries may evict colder ones from a full new owner."""
+SOLE_COPIES_DIVISOR = 4
+"""Divisor for the share of the time left that a node gives its sole copies. Its snapshot matters more."""
 RETRY_SECONDS = 0.25
 FULL_RETRY_SECONDS = 5
 """Pause after a new owner had no room for entries that must not be lost."""
@@ -127,6 +129,7 @@ class Handoff:
         missed: MissedKeys,
         fallback_keys: Hints,
         is_paused: Callable[[], bool],
+        may_lack_copies: Callable[[], bool],
         on_progress: Callable[[], None],
     ) -> None:
         """No entry is sent or dropped while `is_paused()`; call `wake` when that ends."""
@@ -140,8 +143,8 @@ class Handoff:
         """The last `Configuration.handoff` in which this node has sent all its entries."""
         self.has_unowned = False
         """Whether this node may have entries of keys whose writes it no longer receives."""
-        self.sends_sole_copies_until = 0
-        """The `Clock.now_ms` until which a node that steps aside sends the entries that only it has."""
+        self.stops_at = 0
+        """The `Clock.now_ms` by which a node that steps aside must have written its snapshot; otherwise 0."""
         self.meter = HandoffMeter(node_id, 0, transfer)
         self._node_id = node_id
         self._shard = shard
@@ -153,6 +156,7 @@ class Handoff:
         self._retaining = PartitionedStore(Store(1), partitions_with(shard, is_retained=True))
         """The partitions that a partial handoff walks."""
         self._is_paused = is_paused
+        self._may_lack_copies = may_lack_copies
         self._on_progress = on_progress
         self._purged = 0
         """The last `Configuration.full_handoff` after which this node has dropped all unowned entries."""
@@ -164,6 +168,8 @@ class Handoff:
         """The position in the store at which `_purge` or `_select` resumes."""
         self._sole_position = 0
         """The same for `_send_sole_copies`."""
+        self._sole_until: int | None = None
+        """The `Clock.now_ms` at which that gives up; None until it has begun."""
         self._wake = asyncio.Event()
         self.wake = self._wake.set
 
@@ -266,7 +272,7 @@ class Handoff:
             self._passes_done += 1
         if not current.is_whole:
             return
-        if current.is_partial and self.sends_sole_copies_until:
+        if current.is_partial and self.stops_at and self._may_lack_copies():
             await self._send_sole_copies(current.term)
         await self._send_tombstones(current.term)
         await self._send_completions(current.term)
@@ -440,9 +446,11 @@ class Handoff:
 
     async def _send_sole_copies(self, term: int) -> None:
         """Sends the heirs the entries that they lack, which take the room of spare replicas there."""
-        shard = self._shard
+        shard, now = self._shard, self._shard.clock.now_ms()
+        if self._sole_until is None:
+            self._sole_until = now + (self.stops_at - now) // SOLE_COPIES_DIVISOR
         async for position, keys in self._steps(shard.store.keys_from(self._sole_position)):
-            if shard.clock.now_ms() >= self.sends_sole_copies_until:
+            if shard.clock.now_ms() >= self._sole_until:
                 break
             by_heir: dict[str, list[str]] = {}
             async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
@@ -450,11 +458,11 @@ class Handoff:
             for heir, own in by_heir.items():
                 for part in chunks(own, MAX_BATCH_KEYS):
                     self._check(term)
-                    if shard.clock.now_ms() < self.sends_sole_copies_until:
+                    if shard.clock.now_ms() < self._sole_until:
                         await self._transfer.send_missing(heir, part, term, if_room=True, are_used=False)
             self._check(term)
             self._sole_position = position
-        self.sends_sole_copies_until = 0
+        self._sole_until = 0
 
     async def _send_tombstones(self, term: int) -> None:
         """Sends the tombstones of those keys whose remaining copies are being merged."""

@@ -72,6 +72,8 @@ class AntiEntropy:
         self._samples = dict.fromkeys(shard.store.parts, (0.0, 0.0))
         """By store partition: how many keys lacked a copy, and how many were seen, in about the last pass."""
         self._swept_handoff = self._swept_refusals = 0
+        self._swept_dropped = 0
+        """What `dropped` returned when the last complete sweep began."""
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -87,8 +89,9 @@ class AntiEntropy:
         return self._shard.dropped_for_room + sum(self._agreement.reports.dropped_for_room.values())
 
     def may_lack_copies(self) -> bool:
-        """Whether replicas lack entries of this primary, or a handoff has yet to be swept."""
-        return any(self.under_replicated.values()) or self._has_moved()
+        """Whether replicas lack entries of this primary, or drops or a handoff have yet to be swept."""
+        has_dropped = self.dropped() != self._swept_dropped
+        return has_dropped or any(self.under_replicated.values()) or self._has_moved()
 
     def _has_moved(self) -> bool:
         return self._ownership.configuration.full_handoff != self._swept_handoff and self.dropped() > 0
@@ -142,18 +145,17 @@ class AntiEntropy:
             await self._transfer.held(node_id, read, term, are_used=True)
 
     async def _keep_sweeping(self) -> None:
-        dropped, pause_until = 0, 0
+        pause_until = 0
         while True:
             await asyncio.sleep(PAUSE_SECONDS)
             handoff, now = self._ownership.configuration.full_handoff, self._shard.clock.now_ms()
             has_moved = self._has_moved()
-            is_short = any(self.under_replicated.values()) or self._refusals.lacks_room
-            if has_moved or (now >= pause_until and (is_short or dropped != self.dropped())):
+            if has_moved or (now >= pause_until and (self.may_lack_copies() or self._refusals.lacks_room)):
                 seen = self.dropped()
                 with suppress(PeerUnreachable, _Interrupted):
                     seconds = await self._sweep(has_moved=has_moved) / SWEPT_KEYS_PER_SECOND
                     pause_until = self._shard.clock.now_ms() + int(min(seconds, MAX_PAUSE_SECONDS) * 1_000)
-                    dropped, self._swept_handoff = seen, handoff
+                    self._swept_dropped, self._swept_handoff = seen, handoff
 
     async def _sweep(self, *, has_moved: bool) -> int:
         """Restores missing copies into the replicas' free memory. Returns the number of keys looked at."""
