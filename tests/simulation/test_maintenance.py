@@ -293,7 +293,7 @@ def test_a_stand_in_keeps_what_was_written_since_the_owner_fell_silent() -> None
     maintain(story, 4)
 
 
-@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, SEEDS // 2))])
+@pytest.mark.parametrize("seed", [6, *in_simulation([*range(6), *range(7, SEEDS // 2)])])
 def test_no_value_returns_whatever_is_done_to_full_nodes(seed: int) -> None:
     async def story(site: Site) -> None:
         world, random, visitors, names = site.world, site.world.rng, Visitors(site), count(6)
@@ -305,10 +305,14 @@ def test_no_value_returns_whatever_is_done_to_full_nodes(seed: int) -> None:
         async def scale() -> None:
             if len(world.nodes) <= random.choice((3, 3, 4)):
                 world.start(f"n{next(names)}")
-            elif random.random() < 0.7:
+                return
+            if random.random() < 0.7:
                 await drain(site, random.choice(sorted(world.nodes)))
             else:
                 await site.stop(random.choice(sorted(world.nodes)))
+            await world.until_whole(120)
+            for node_id in sorted(world.nodes):  # A new replica's copies are read only in a restart.
+                await restart(site, node_id)
 
         async def restart_under_load() -> None:
             node_id, other = random.sample(sorted(world.nodes), 2)
@@ -319,12 +323,14 @@ def test_no_value_returns_whatever_is_done_to_full_nodes(seed: int) -> None:
                 await visitors.stay(1)
 
         steps = [change_settings, scale, restart_under_load]
+        deleted: list[str] = []
         for step in random.sample([*steps, scale, random.choice(steps)], 5):
-            await site.write(ITEMS + RETAINED)
+            # A newer value would replace a stray copy, so the deleted keys stay deleted through this step.
+            await site.write([key for key in ITEMS + RETAINED if key not in deleted])
             await visitors.fill()
             await step()
             await world.until_whole(120)
-            await site.write(random.sample(ITEMS + RETAINED, 100), deletes=True)
+            await site.write(deleted := random.sample(ITEMS + RETAINED, 100), deletes=True)
             await site.change()
             await site.lost()
             await asyncio.sleep(1)
