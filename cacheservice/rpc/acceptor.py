@@ -15,11 +15,12 @@ from contextlib import suppress
 from enum import IntEnum
 from functools import partial
 from ipaddress import ip_address
+from math import inf
 from typing import Any, TypeVar
 
 from cacheservice.limits import HANDSHAKE_SECONDS
 from cacheservice.rpc.refused_handshakes import RefusedHandshakes, check_expiry
-from cacheservice.rpc.tls import TlsTransport
+from cacheservice.rpc.tls import TlsTransport, drop_if_abandoned
 from cacheservice.util.certificates import PEER_PROTOCOL
 from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.sockets import has_backlog, has_hung_up
@@ -121,6 +122,8 @@ class ConnectionPool:
         """Returns the number of connections to other nodes."""
         self.look_for_stall: Callable[[], object] = int
         """Calls `stalled` if the process has stood still since the last call."""
+        self.stalled_at = -inf
+        """The `time.monotonic` at which the last stall was recognized."""
         self._has_stalled = False
 
     def stalled(self) -> None:
@@ -128,7 +131,7 @@ class ConnectionPool:
 
         Such a client may have given up on its write, and made a later one through another node.
         """
-        self._has_stalled = True
+        self._has_stalled, self.stalled_at = True, time.monotonic()
         asyncio.get_running_loop().call_soon(self.before_input)
 
     def before_input(self) -> None:
@@ -154,6 +157,16 @@ class ConnectionPool:
 
     def count_open(self) -> int:
         return self.count_outgoing() + sum(port.count_open() for port in self.ports)
+
+
+class _Opening(asyncio.Protocol):
+    """Is a connection's protocol until the event loop has made its transport, which takes a turn or two."""
+
+    def __init__(self, on_made: Callable[[asyncio.BaseTransport], None]) -> None:
+        self._on_made = on_made
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._on_made(transport)
 
 
 class Acceptor(ABC):
@@ -184,8 +197,6 @@ class Acceptor(ABC):
         """The handshakes whose callers claim to be nodes."""
         self._stalled_backlogs: set[socket.socket] = set()
         """The listening sockets whose backlogs have not been empty since the last stall."""
-        self._stalled_handshakes: set[asyncio.Task[None]] = set()
-        """The handshakes of connections that may be from before the end of a stall."""
 
     def share(self, pool: ConnectionPool) -> None:
         """Makes the port admit only the clients for which the pool has room."""
@@ -206,9 +217,8 @@ class Acceptor(ABC):
         """Admits the connections beyond the limit for which there is room now, if the port keeps any."""
 
     def drop_abandoned(self) -> None:
-        """See `ConnectionPool.stalled`. This covers the connections that are not open yet."""
+        """See `ConnectionPool.stalled`. Connections that are not open yet are checked when they open."""
         self._stalled_backlogs = {each for each in self._listening if has_backlog(each)}
-        self._stalled_handshakes = set(self._handshakes)
 
     def bind(self, host: str, port: int) -> int:
         """Listens at all addresses of the host, and returns the port; for port 0, any free one is chosen.
@@ -299,7 +309,6 @@ class Acceptor(ABC):
         self._handshakes.pop(handshake, None)
         self._begun.pop(handshake, None)
         self._of_peers.discard(handshake)
-        self._stalled_handshakes.discard(handshake)
 
     def _lacks_memory(self) -> bool:
         count, pool = Acceptor.count_open(self), self._pool
@@ -310,6 +319,7 @@ class Acceptor(ABC):
         """Accepts one connection and starts its handshake. Returns False if none is waiting."""
         self._pool.before_input()
         is_stalled = listening in self._stalled_backlogs
+        last_stall = None if is_stalled else self._pool.stalled_at
         try:
             accepted, caller = listening.accept()
         except (BlockingIOError, ConnectionAbortedError):
@@ -319,10 +329,8 @@ class Acceptor(ABC):
                 self._stalled_backlogs.remove(listening)
         accepted.setblocking(False)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        task = asyncio.create_task(self._handshake(accepted, str(caller[0])))
+        task = asyncio.create_task(self._handshake(accepted, str(caller[0]), last_stall))
         self._handshakes[task] = None
-        if is_stalled:
-            self._stalled_handshakes.add(task)
         task.add_done_callback(self._forget)
         return True
 
@@ -332,20 +340,29 @@ class Acceptor(ABC):
             # A task that is cancelled before its first step would not close its socket.
             asyncio.get_running_loop().call_soon(handshake.cancel)
 
-    async def _handshake(self, accepted: socket.socket, caller: str) -> None:
-        """Sets up a connection, over TLS with the current certificates."""
+    async def _handshake(self, accepted: socket.socket, caller: str, last_stall: float | None) -> None:
+        """Sets up a connection, over TLS with the current certificates.
+
+        `last_stall` is the pool's `stalled_at`, or None if the connection may be older than that.
+        """
         loop = asyncio.get_running_loop()
         try:
             tls = None if self._tls is None else await self._shake_hands(accepted, self._tls)
-            self._pool.before_input()
-            if asyncio.current_task() in self._stalled_handshakes and has_hung_up(accepted):
-                accepted.close()
-            elif tls is None:
-                await loop.connect_accepted_socket(self._protocol, accepted)
-            else:
-                await loop.connect_accepted_socket(lambda: tls.serve(self._protocol()), accepted)
+            opening = _Opening(partial(self._open_connection, tls, last_stall))
+            await loop.connect_accepted_socket(lambda: opening, accepted)
         except OSError as error:
             self._refused.add(caller, error)
+
+    def _open_connection(self, tls: TlsTransport | None, last_stall: float | None, tcp: Any) -> None:
+        """Gives a connection its protocol. Only from then on does `drop_abandoned` find it."""
+        if tcp.is_closing():
+            return  # The handshake was cancelled.
+        protocol = self._protocol() if tls is None else tls.serve(self._protocol())
+        tcp.set_protocol(protocol)
+        protocol.connection_made(tcp)
+        if last_stall != self._pool.stalled_at:
+            transport = tcp if tls is None else tls
+            drop_if_abandoned(transport, transport.abort)
 
     async def _shake_hands(
         self, accepted: socket.socket, context: Callable[[], ssl.SSLContext]

@@ -11,7 +11,7 @@ import errno
 import socket
 import ssl
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from time import monotonic
@@ -21,6 +21,7 @@ from urllib.parse import unquote
 import grpc
 
 from cacheservice.errors import CacheServiceError, Unauthenticated
+from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.rpc.http2.connection import MAX_HEADER_BYTES, MAX_STREAMS
 from cacheservice.rpc.http2.header_reader import is_common
@@ -51,6 +52,7 @@ from cacheservice.rpc.server import (
     is_awaitable,
     response_too_large,
 )
+from cacheservice.rpc.stall_check import StallCheck
 from cacheservice.rpc.timing import QueueDelayEstimator, SlowRequestTracker
 from cacheservice.rpc.traces import CALLER_SPAN
 from cacheservice.util.address import join_address
@@ -76,16 +78,18 @@ _GrpcContext: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
 class GrpcioServer:
     """A gRPC server on grpcio. See rpc.server.Server for its methods.
 
+    It learns of stalls from `pool`, whose limits do not apply to it.
     Raises ValueError for optional client certificates, which grpcio's Python API does not offer.
     """
 
-    def __init__(self, options: ServerOptions) -> None:
+    def __init__(self, options: ServerOptions, pool: ConnectionPool | None = None) -> None:
         if options.client_certificates == ssl.CERT_OPTIONAL:
             raise ValueError("grpcio does not support optional client certificates")
         self._options = options
         self._priority_paths = tuple(f"/{service}/" for service in options.priority_services)
         self._server = grpc.aio.server(options=_channel_arguments(options.max_message_bytes))
         self._arrivals = QueueDelayEstimator()
+        self._stall_check = StallCheck(pool or ConnectionPool())
         self._calls: set[_Call] = set()
         self._call_bytes: Counter[str] = Counter()
         """Estimated memory of the open calls, by the address of their connection."""
@@ -95,6 +99,10 @@ class GrpcioServer:
         self._is_started = False
 
     def bind(self, host: str, port: int) -> int:
+        self._stall_check.port = self._add_port(host, port)
+        return self._stall_check.port
+
+    def _add_port(self, host: str, port: int) -> int:
         _check_free(host, port)
         if not port:  # For a name, grpcio may choose a port that is free on only one of its addresses.
             host = str(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][4][0])
@@ -203,13 +211,24 @@ class GrpcioServer:
             if release is not None:
                 release()
 
+    async def _require_caller(self, path: str, context: _GrpcContext) -> None:
+        """Ends a call whose connection was closed during a stall. Requests of nodes have terms instead."""
+        check = self._stall_check
+        if (
+            check.is_due()
+            and not path.startswith(self._priority_paths)
+            and await check.has_closed(context.peer())
+        ):
+            raise Aborted(CallStatus(UNAVAILABLE, "the connection was closed while the node stood still"))
+
     async def _run(self, call: _Call, method: Method, context: _GrpcContext) -> bytes:
         """Runs the servicer's method. Returns the serialised response; b"" for a stream of responses."""
         if method.response_streaming:
             clock = ((CLOCK_HEADER, str(clock_ms())),) if method.is_pipelined else ()
             await context.send_initial_metadata(clock)
+        require_caller = partial(self._require_caller, call.path, context)
         if method.is_pipelined:
-            await _PipelinedCall(call, method, context, self._arrivals).run(self._stopping)
+            await _PipelinedCall(call, method, context, self._arrivals, require_caller).run(self._stopping)
             return b""
         CALLER_SPAN.set(call.traceparent)  # It ends with the call's task.
         if method.request_streaming:
@@ -218,6 +237,7 @@ class GrpcioServer:
             request = await call.only_request()
             if not call.path.startswith(self._priority_paths):
                 await self._released.wait()
+            await require_caller()
         result = method.handler(request, call)
         if isinstance(result, PendingResponse):
             # If the call is cancelled, so is the future. `build` raises the future's error.
@@ -327,7 +347,12 @@ class _PipelinedCall:
     """
 
     def __init__(
-        self, call: _Call, method: Method, context: _GrpcContext, arrivals: QueueDelayEstimator
+        self,
+        call: _Call,
+        method: Method,
+        context: _GrpcContext,
+        arrivals: QueueDelayEstimator,
+        require_caller: Callable[[], Awaitable[None]],
     ) -> None:
         self.headers = call.headers
         self.peer_names = call.peer_names
@@ -335,6 +360,7 @@ class _PipelinedCall:
         self._parse = method.parse
         self._context = context
         self._arrivals = arrivals
+        self._require_caller = require_caller
         self._in_flight: set[asyncio.Future[Any]] = set()
         self._unsent: deque[bytes] = deque()
         self._progress = asyncio.Event()
@@ -360,6 +386,7 @@ class _PipelinedCall:
                 arrived = self._arrivals.arrival_time()
                 for request in self._requests_in(message):
                     await self._write_until(lambda: len(self._in_flight) < MAX_IN_FLIGHT)
+                    await self._require_caller()
                     self._begin(request, arrived)
             await self._write_until(lambda: not self._in_flight)
         finally:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from cacheservice.rpc.sockets import descriptor_of, write_now
+from cacheservice.util.sockets import has_hung_up, has_input
 
 SHUTDOWN_SECONDS: Final = 1.0
 """Time for a peer to close its side after ours, before the socket is closed regardless."""
@@ -53,6 +54,19 @@ def write_in_pieces(transport: Any, parts: list[bytes | memoryview]) -> None:
     transport.write(b"".join(piece))
 
 
+def drop_if_abandoned(transport: Any, drop: Callable[[], None]) -> None:
+    """Calls `drop` if the peer has closed the connection, even behind input that has not been read.
+
+    The transport may be of either kind. `drop` must abort it.
+    """
+    if transport.is_closing():
+        return
+    if has_hung_up(transport.get_extra_info("socket")):
+        drop()
+    elif isinstance(transport, TlsTransport):
+        transport.drop_at_close_notify(drop)
+
+
 def _after_loss(_: Any) -> Any:
     raise ssl.SSLError("the connection was lost")
 
@@ -82,6 +96,9 @@ class TlsTransport:
         self._tcp: Any = None
         self._is_closing = False
         self._has_input_ended = False
+        self._has_close_notify = False
+        self._drop: Callable[[], None] | None = None
+        """Set by `drop_at_close_notify`, until the socket has been read empty."""
         self._error: Exception | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -172,10 +189,26 @@ class TlsTransport:
             raise
         if self._has_partial_record or not is_open or self._outgoing.pending:
             self._flush()
+        self._has_close_notify = not is_open
+        if self._drop is not None:
+            self.drop_at_close_notify(self._drop)
+            if self._is_closing:
+                return
         if parts:
             self._protocol.data_received(parts[0] if len(parts) == 1 else b"".join(parts))
         if not is_open:
             self.eof_received()
+
+    def drop_at_close_notify(self, drop: Callable[[], None]) -> None:
+        """Calls `drop` if close_notify has arrived: now, or instead of passing on the read that has it.
+
+        A peer may wait for our close_notify before it closes its socket, as asyncio does for 30 s.
+        """
+        self._drop = None
+        if self._has_close_notify:
+            drop()
+        elif has_input(self._tcp.get_extra_info("socket")):
+            self._drop = drop
 
     def _decrypt(self, parts: list[bytes]) -> bool:
         """Appends the plaintext of each complete record. Returns False at the peer's close_notify."""
@@ -215,6 +248,7 @@ class TlsTransport:
         protocol, self._protocol = self._protocol, None
         # A protocol in a cycle keeps this object until a full garbage collection. OpenSSL's state goes now.
         self._tls = None
+        self._drop = None
         self._read, self._encrypt = _after_loss, _after_loss
         protocol.connection_lost(error or self._error)
 

@@ -26,7 +26,7 @@ def rpc_servers(
         options.max_message_bytes, accounts=options.accounts, scheduler=options.scheduler
     )
     if settings.transport == "grpcio":
-        return GrpcioServer(options), GrpcioServer(plaintext)
+        return GrpcioServer(options, pool), GrpcioServer(plaintext)
     return BuiltinServer(options, budget, settings.connection_limit, pool), BuiltinServer(plaintext, budget)
 
 

@@ -15,6 +15,11 @@ def has_hung_up(connected: socket.socket) -> bool:
 
 def has_backlog(listening: socket.socket) -> bool:
     """Whether a connection waits to be accepted."""
+    return has_input(listening)
+
+
+def has_input(opened: socket.socket) -> bool:
+    """Whether the socket is readable."""
     poll = select.poll()
-    poll.register(listening, select.POLLIN)
+    poll.register(opened, select.POLLIN)
     return bool(poll.poll(0))

@@ -257,10 +257,6 @@ class Connection(Client):
             return self._has_input_ended
         return self.transport.is_closing() or has_hung_up(self.transport.get_extra_info("socket"))
 
-    def is_abandoned(self) -> bool:
-        """Whether the client has closed its side of an open connection, even if that has not been read."""
-        return not self.transport.is_closing() and has_hung_up(self.transport.get_extra_info("socket"))
-
     def finish(self) -> None:
         """Stops reading, and closes once the commands that have arrived are answered."""
         self._has_input_ended = True

@@ -7,6 +7,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import cast
 
 from cacheservice.frontends.resp import (  # noqa: F401 (they register their commands)
@@ -26,6 +27,7 @@ from cacheservice.frontends.resp.tracking import TrackingTable
 from cacheservice.rpc.acceptor import Acceptor
 from cacheservice.rpc.refused_handshakes import RefusedHandshakes
 from cacheservice.rpc.server import MemoryBudget
+from cacheservice.rpc.tls import drop_if_abandoned
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Gateway
 from cacheservice.server.script_cache import ScriptCache
@@ -88,8 +90,8 @@ class RedisListener(Acceptor):
 
     def drop_abandoned(self) -> None:
         super().drop_abandoned()
-        for connection in list(filter(Connection.is_abandoned, self._open)):
-            self.clients.drop(connection, "stall")
+        for connection in list(self._open):
+            drop_if_abandoned(connection.transport, partial(self.clients.drop, connection, "stall"))
 
     async def _tick(self) -> None:
         while True:

@@ -15,9 +15,8 @@ from cacheservice.rpc.http2.connection import Accept, Connection, Write, WriteMa
 from cacheservice.rpc.http2.frames import ProtocolError, is_one_call, is_one_frame
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.sockets import descriptor_of, write_now
-from cacheservice.rpc.tls import TlsTransport, write_in_pieces
+from cacheservice.rpc.tls import TlsTransport, drop_if_abandoned, write_in_pieces
 from cacheservice.util.certificates import names_in
-from cacheservice.util.sockets import has_hung_up
 
 _log = logging.getLogger(__name__)
 
@@ -396,9 +395,12 @@ class Http2Protocol(asyncio.Protocol):
 
     def end_if_abandoned(self) -> None:
         """Ends the connection without using any more of its input, if the peer has closed it."""
-        if self._transport is not None and not self._transport.is_closing() and has_hung_up(self._socket):
-            self._is_closing = True
-            self.end("the peer has closed the connection")
+        if self._transport is not None:
+            drop_if_abandoned(self._transport, self._end_abandoned)
+
+    def _end_abandoned(self) -> None:
+        self._is_closing = True
+        self.end("the peer has closed the connection")
 
     def abort(self) -> None:
         """Closes the socket at once."""

@@ -97,6 +97,12 @@ def pretend_stall(server: NodeServer) -> None:
     server._node.ownership._ran_at -= 10_000
 
 
+def recognize_stall(server: NodeServer) -> None:
+    """As if the process had stood still until now, and other input had come first."""
+    pretend_stall(server)
+    server._pool.before_input()
+
+
 def pretend_slow_transaction(server: NodeServer, began: int, ended: int) -> None:
     server._gateway._coordinator._primary.transactions.time_share.record("slow", began, ended)
 
