@@ -133,7 +133,7 @@ def ignore_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
 
     Requests would still succeed, but take other paths than those that a test counts or traces.
     """
-    monkeypatch.setattr("cacheservice.node.cluster.agreement.READ_LEASE_MS", 60_000)
+    monkeypatch.setattr("cacheservice.node.agreement.agreement.READ_LEASE_MS", 60_000)
     monkeypatch.setattr("cacheservice.node.node.STALL_MS", 60_000)
 
 

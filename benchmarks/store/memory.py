@@ -25,9 +25,9 @@ from struct import Struct
 from benchmarks.harness import records
 from benchmarks.harness.redis_server import RedisCache, redis_server
 from cacheservice.clock import ManualClock
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Set
 from cacheservice.node.shard import writing
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.process.memory import configure_allocator, resident_bytes
 from cacheservice.store import POLICIES, Entry, Store, cost_of_one, pack

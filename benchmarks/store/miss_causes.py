@@ -19,12 +19,12 @@ from benchmarks.harness.workloads import TRACES, load
 from cacheservice.clock import ManualClock
 from cacheservice.node.misses.causes import MissCauses
 from cacheservice.node.misses.removals import MissCause
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Delete, Get, GetOutcome, Set
 from cacheservice.node.shard import reading, writing
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
-from cacheservice.node.shard.unswept import Sweep
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.tombstones.unswept import Sweep
 from cacheservice.store import Store, cost_of_one
 
 CAUSES = ("expired", "evicted", "deleted", "invalidated_tag", "not_seen", "unknown")

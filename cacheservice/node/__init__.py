@@ -25,7 +25,8 @@ The modules here use these words, in addition to those of ARCHITECTURE.md:
   (shard/completions.py).
 - plain write: an unconditional write of a value. A *row* is a position in a batch.
 - load: a caller's query of the *origin*, such as a database, for a missing value.
-- settle window: the time after a deletion in which a load may still return the old value (shard/settling.py).
+- settle window: the time after a deletion in which a load may still return the old value
+  (loading/settling.py).
 - negative entry: an entry which says that the origin has no such value.
 - range tombstone: the record of an invalidation by tag or prefix. A *sweep* removes the entries that it
   covers.

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from cacheservice.node.budgets import Budget
+from cacheservice.node.memory.budgets import Budget
 
 T = TypeVar("T")
 U = TypeVar("U")

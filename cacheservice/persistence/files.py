@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_hexdigest
 
-from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
 from cacheservice.persistence.disk_clock import DiskClock, Reading

@@ -22,7 +22,7 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 from zstandard import COMPRESSOBJ_FLUSH_BLOCK, FRAME_HEADER, ZstdCompressor, ZstdDecompressor
 
 from cacheservice.limits import BULK_BYTES
-from cacheservice.node.shard.rows import SnapshotRow, UnjoinedRows, pack_rows, unpack_rows
+from cacheservice.node.batches.rows import SnapshotRow, UnjoinedRows, pack_rows, unpack_rows
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import (
     ENTRIES,

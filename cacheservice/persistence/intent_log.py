@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Final
 
 from cacheservice.clock import uptime
+from cacheservice.node.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.disk.intents import UnsavedChanges, WriteIntents
 from cacheservice.node.shard.disk.journal import Journal
-from cacheservice.node.shard.namespaces import JournalMode, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.blocks import (
     CHANGED,

@@ -18,12 +18,12 @@ from typing import TypeVar
 from cacheservice.clock import LOGICAL_BITS, Clock, uptime
 from cacheservice.errors import FailedPrecondition, NotReady, ResourceExhausted
 from cacheservice.membership import Member
+from cacheservice.node.agreement.votes import VoteStorage
+from cacheservice.node.batches.rows import SnapshotRow
 from cacheservice.node.cluster.configuration import Configuration, Vote
-from cacheservice.node.cluster.votes import VoteStorage
 from cacheservice.node.node import Node
-from cacheservice.node.shard.rows import SnapshotRow
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import TOMBSTONE_MS
+from cacheservice.node.tombstones.tombstones import TOMBSTONE_MS
 from cacheservice.persistence.assembly import part_rows
 from cacheservice.persistence.blocks import (
     JOURNALED,

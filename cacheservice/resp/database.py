@@ -39,7 +39,7 @@ from cacheservice.limits import MAX_EDITED_ELEMENTS, MAX_KEY_BYTES
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.stored import StoredCollection
 from cacheservice.node.shard.colocation import TOGETHER
-from cacheservice.node.shard.keyspace import Keyspace
+from cacheservice.node.transactions.keyspace import Keyspace
 from cacheservice.resp import slices
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Encoded, Error, Reply, TooLarge, encode
 from cacheservice.resp.table import Command, lookup, names_in

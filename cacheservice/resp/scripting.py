@@ -9,7 +9,7 @@ from time import thread_time
 from typing import Any, Final
 
 from cacheservice.errors import CacheServiceError, format_key
-from cacheservice.node.shard.open_keyspace import OpenKeyspace
+from cacheservice.node.transactions.open_keyspace import OpenKeyspace
 from cacheservice.resp.database import Database, cross_slot, error_reply, how_to_colocate, name_of, prefix_of
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.keys import RESTORING, TYPE_NAMES

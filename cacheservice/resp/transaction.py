@@ -12,7 +12,7 @@ from cacheservice.limits import MAX_BATCH
 from cacheservice.node.counters import format_integer
 from cacheservice.node.operations import Transaction, UndeclaredKeys
 from cacheservice.node.shard.colocation import Colocation
-from cacheservice.node.shard.keyspace import Keyspace
+from cacheservice.node.transactions.keyspace import Keyspace
 from cacheservice.resp import bitmaps, blocking, hashes, keys, lists, scripting, sets, sorted_sets, strings
 from cacheservice.resp.database import Database, cross_slot, key_of, prefix_of, sought_key
 from cacheservice.resp.protocol import Error, TooLarge, encode

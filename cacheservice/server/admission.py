@@ -6,8 +6,8 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from cacheservice.errors import NotReady, Overloaded
-from cacheservice.node.budgets import UNRESTRICTED, Budget
 from cacheservice.node.deferred import Deferred
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budget
 from cacheservice.rpc.server import OVERLOAD_RETRY_MS, CallCheck, Identity
 from cacheservice.wire.status import CLUSTER_HEADER
 

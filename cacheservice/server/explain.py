@@ -9,10 +9,10 @@ from cacheservice.keys import namespace_of
 from cacheservice.node.collections.encoding import kind_at
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.deferred import Deferred
+from cacheservice.node.loading.leases import Leases
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome, Release
 from cacheservice.node.shard.compression import size_of
-from cacheservice.node.shard.leases import Leases
 from cacheservice.node.shard.shard import outcome_of
 from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.config import NamespaceSettings, Settings

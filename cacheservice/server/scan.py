@@ -21,8 +21,8 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.export.entries import EntryPage
 from cacheservice.node.export.exporter import Cursor
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.node import Node
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.resp.glob import Glob
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs import export as codec

@@ -14,8 +14,8 @@ from contextlib import suppress
 from hashlib import sha1
 from typing import Final
 
-from cacheservice.node.budgets import Budgets
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.memory.budgets import Budgets
 from cacheservice.peer.v1.peer_pb2 import Script, ScriptsRequest, ScriptsResponse
 
 SCRIPT_CACHE_BYTES: Final = 4 << 20

@@ -26,9 +26,9 @@ from cacheservice.node.cluster.availability import (
 )
 from cacheservice.node.cluster.configuration import Estimate
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.estimate import describe
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip

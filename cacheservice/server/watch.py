@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from cacheservice.clock import Clock
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument, NotReady
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.shard.events import Backlog, Events, Lost, Notification
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.codecs import watch as watch_codec
 from cacheservice.server.peers.channels import PeerChannels

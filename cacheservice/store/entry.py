@@ -105,7 +105,7 @@ class Entry(Record):
         self.provisional = provisional
         """Whether the value may come from a lagging origin, so that nothing may extend its life."""
         self.source_version = source_version
-        """A lower version that invalidations compare instead, or 0; see shard/source_versions.py."""
+        """A lower version that invalidations compare instead, or 0; see tombstones/source_versions.py."""
         self.outlives_fields_ms = outlives_fields_ms
         """For a hash that `expires` with its last field: how much later its own time to live ends."""
 

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 from cacheservice.__main__ import main
 from cacheservice.node.invalidation.sweeper import Sweeper
-from cacheservice.node.shard.tombstones import RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeTombstone
 
 _begin = Sweeper.begin
 

@@ -17,7 +17,7 @@ import pytest_asyncio
 
 from cacheservice import Client
 from cacheservice.driver.v1.driver_pb2 import ReleaseLeaseRequest
-from cacheservice.node.shard.leases import Leases
+from cacheservice.node.loading.leases import Leases
 from cacheservice.origin import AT_LIMIT
 from cacheservice.testing import LocalCluster, free_port
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling

@@ -17,9 +17,9 @@ import pytest_asyncio
 from cacheservice import Client, SyncClient
 from cacheservice.driver.v1.driver_pb2 import ReleaseLeaseRequest
 from cacheservice.errors import DeadlineExceeded, OriginBusy, OutcomeUnknown, Overloaded
-from cacheservice.node.lease_waits import LeaseWaits
+from cacheservice.node.loading.lease_waits import LeaseWaits
+from cacheservice.node.loading.origins import NodeOrigin
 from cacheservice.node.operations import Get
-from cacheservice.node.shard.origins import NodeOrigin
 from cacheservice.origin import AT_LIMIT
 from cacheservice.server.admission import Admission
 from cacheservice.server.gateway import Gateway

@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from cacheservice import Client
 from cacheservice.driver.v1 import driver_pb2
-from cacheservice.node.shard.leases import Leases
+from cacheservice.node.loading.leases import Leases
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import admin_pb2
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling, started

@@ -1,4 +1,4 @@
-/* The agreement on configurations while the voters change: node/cluster/agreement.py, and the strict quorum
+/* The agreement on configurations while the voters change: node/agreement/agreement.py, and the strict quorum
  * of succession.py. Property: every committed configuration descends from all earlier committed ones.
  *
  * An acceptor is a disk. Disk 3 replaces disk 0: it belongs to a new node, or to node 0 after a restart

@@ -1,4 +1,4 @@
-/* When a side of a partition serves default keys: default_quorum in cluster/quorums.py, and the choice of
+/* When a side of a partition serves default keys: default_quorum in succession/quorums.py, and the choice of
  * voters in succession.py.
  *
  * Nodes 0 to VOTERS-1 are split in any way, and clients reach any sides. A newcomer may start on either.

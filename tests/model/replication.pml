@@ -1,4 +1,4 @@
-/* One key under a sequence of agreed configurations: node/cluster/{succession,ownership}.py, node/primary.py,
+/* One key under a sequence of agreed configurations: node/cluster/{succession,ownership}.py, node/requests/primary.py,
  * node/replication/ and node/rebalancing/. Property: its operations are linearizable.
  *
  * A term begins at once on all its members. Other nodes go on in their old terms for as long as they like:

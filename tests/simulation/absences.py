@@ -9,10 +9,10 @@ from itertools import count
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Delete, Set
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.restarts import TIMEOUT_MS, read
 from tests.simulation.virtual_time import run
 from tests.simulation.world import SimNode, World

@@ -12,11 +12,11 @@ from random import Random
 
 from cacheservice.clock import Clock
 from cacheservice.membership import Member
+from cacheservice.node.agreement.votes import VoteStorage
+from cacheservice.node.batches.rows import pack_rows, unpack_rows
 from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Recovered, Vote
-from cacheservice.node.cluster.votes import VoteStorage
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node
-from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.persistence.blocks import (
     ENTRIES,
     JOURNALED,

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Set
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.tasks import resolve
 from tests.simulation.world import World
 

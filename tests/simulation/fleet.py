@@ -23,7 +23,7 @@ from cacheservice.membership import messages as gossip
 from cacheservice.node.cluster.configuration import Configuration, Lifeline, Message, Progress, Status
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
-from cacheservice.node.shard.tombstones import RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeTombstone
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.codecs import configuration as codec
 from cacheservice.server.codecs import gossip as gossip_codec

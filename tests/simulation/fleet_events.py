@@ -19,8 +19,8 @@ from time import thread_time
 from typing import Any
 
 from cacheservice.node.operations import Get, Set
-from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.node.tasks import resolve
+from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.ring import Ring
 from tests.simulation.cpu_time import ChargingLoop
 from tests.simulation.fleet import Fleet, separate_caches

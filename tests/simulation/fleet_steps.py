@@ -13,7 +13,7 @@ from cacheservice.membership import Member, Membership, MembershipConfig
 from cacheservice.membership import messages as gossip
 from cacheservice.node.cluster.configuration import Configuration, Message, Status, Step, Vote
 from cacheservice.node.cluster.peers import ViewBuilder
-from cacheservice.node.cluster.succession import Survey, choose_participants, successor
+from cacheservice.node.succession.succession import Survey, choose_participants, successor
 from cacheservice.ring import DEFAULT_VIRTUAL_NODES, Ring, RingMember
 from cacheservice.server.codecs import configuration as codec
 from cacheservice.server.codecs import gossip as gossip_codec

@@ -10,8 +10,8 @@ from random import Random
 
 from cacheservice.errors import CacheServiceError, NamespaceFull
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Get, GetResult, Operation, Result, Set, SetResult
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from tests.simulation.history import Violation
 from tests.simulation.network import Deadline
 from tests.simulation.workload import CLIENTS

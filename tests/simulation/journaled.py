@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Increment, IncrementResult
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from tests.simulation.world import World
 
 JOURNALED = Namespaces(NamespacePolicy(journal=JournalMode.WRITE))

@@ -20,7 +20,7 @@ from cacheservice.node.operations import (
     Result,
     Set,
 )
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.world import SimNode, World
 
 KEYS = [f"user:{number}" for number in range(6)]

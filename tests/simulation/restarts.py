@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Set, SetResult
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from tests.simulation.virtual_time import run
 from tests.simulation.world import SimNode, World
 

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Operation
-from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.virtual_time import run
 from tests.simulation.world import NO_NAMESPACES, World
 

@@ -12,9 +12,9 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from cacheservice.node.cluster import flushes
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.replication.repair import HintedHandoff
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.succession import flushes
 from tests.simulation.full_memory import FullMemory, full_namespaces, full_shares
 from tests.simulation.history import (
     Call,

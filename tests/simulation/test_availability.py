@@ -11,8 +11,8 @@ from functools import partial
 import pytest
 
 from cacheservice.node.cluster.availability import Availability, Cause, Debouncer, Served, assess
+from cacheservice.node.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Increment
-from cacheservice.node.shard.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.server.status import facts_of
 from tests.simulation.scenarios import call, heal, isolate, simulate
 from tests.simulation.virtual_time import run
@@ -290,7 +290,7 @@ def test_a_flush_after_a_merge_is_shown_until_it_ends(monkeypatch: pytest.Monkey
         await asyncio.sleep(10)
         assert causes(said(world, "n2")) == []
 
-    monkeypatch.setattr("cacheservice.node.cluster.flushes.MERGE_FLUSH_MS", 10_000)
+    monkeypatch.setattr("cacheservice.node.succession.flushes.MERGE_FLUSH_MS", 10_000)
     simulate(3, story)
 
 

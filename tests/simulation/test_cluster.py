@@ -17,7 +17,7 @@ from cacheservice.node.operations import (
     Set,
     SetResult,
 )
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.marks import in_simulation
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World

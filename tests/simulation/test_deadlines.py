@@ -12,7 +12,7 @@ import pytest
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Get, Set
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.scenarios import key_of, simulate
 from tests.simulation.workload import serve_columns
 from tests.simulation.world import SimNode, World

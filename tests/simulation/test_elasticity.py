@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from tests.simulation.chaos import LEAST_NODES, QUIET_SECONDS, Chaos
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.members import CollectionClient, check_collections

@@ -8,9 +8,9 @@ from contextlib import suppress
 import pytest
 
 from cacheservice.errors import NotOnDisk, NotReady
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Delete, Get, Operation, Set
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.journaled import JOURNALED
 from tests.simulation.scenarios import MIXED_KEYS, call, invalidate_tag, key_of, simulate
 from tests.simulation.world import World
@@ -25,7 +25,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture(autouse=True)
 def short_tombstones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.node.shard.tombstones.TOMBSTONE_MS", 1_000)
+    monkeypatch.setattr("cacheservice.node.tombstones.tombstones.TOMBSTONE_MS", 1_000)
 
 
 async def restart(world: World, *node_ids: str) -> None:

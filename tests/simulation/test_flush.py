@@ -9,13 +9,13 @@ from functools import partial
 import pytest
 
 from cacheservice.errors import INVALIDATION_KEY, REFUSED, NoOwnerReachable, ResourceExhausted
-from cacheservice.node.cluster.flushes import MAX_FLUSHES
 from cacheservice.node.invalidation import flusher
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import TO_LOAD, Get, Increment, Set, Touch
 from cacheservice.node.regions.messages import RegionsConfig
 from cacheservice.node.regions.modes import RegionMode, with_mode
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
+from cacheservice.node.succession.flushes import MAX_FLUSHES
+from cacheservice.node.tombstones.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
 from tests.simulation.pages import KEYS, hits, write
 from tests.simulation.regions.history import History
 from tests.simulation.regions.region import Region

@@ -10,19 +10,19 @@ from typing import Any
 import pytest
 
 from cacheservice.node.cluster.availability import Cause, assess
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Change, Delete, Set, Touch
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.shard import writing
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.source_versions import JOIN_MS
-from cacheservice.node.shard.tombstones import DOUBT_MS, RangeKind, RangeTombstone
+from cacheservice.node.tombstones.source_versions import JOIN_MS
+from cacheservice.node.tombstones.tombstones import DOUBT_MS, RangeKind, RangeTombstone
 from cacheservice.server.status import facts_of
 from tests.simulation.history import TwoLoaders
 from tests.simulation.marks import in_simulation
 from tests.simulation.stories import KINDS, tell
 from tests.simulation.virtual_time import run
 from tests.simulation.workload import CACHED, Workload
-from tests.unit.node.cluster import TIMEOUT_MS, Cluster, keys_owned_by
+from tests.unit.node.nodes import TIMEOUT_MS, Cluster, keys_owned_by
 
 KEY, *OTHERS = keys_owned_by("n2", "n3")
 DEFAULT, STRICT = NamespacePolicy(), NamespacePolicy(is_strict=True)
@@ -33,7 +33,7 @@ POLICIES = {"default": DEFAULT, "strict": STRICT, "journaled": JOURNALED}
 @pytest.fixture(autouse=True)
 def tiny_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     """Room for one lease, or five tombstones."""
-    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 900)
+    monkeypatch.setattr("cacheservice.node.memory.budgets.MAX_TABLE_BYTES", 900)
 
 
 async def invalidate(cluster: Cluster, kind: RangeKind, *patterns: str) -> None:

@@ -11,9 +11,9 @@ import pytest
 
 from cacheservice.errors import NotOnDisk, NotReady
 from cacheservice.node.cluster.availability import assess
+from cacheservice.node.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Increment, IncrementResult, Set, SetResult
-from cacheservice.node.shard.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.persistence.blocks import RANGE_TOMBSTONES
 from cacheservice.server.status import facts_of
 from tests.simulation.journaled import COUNTERS, SKEW_MS, Counters
@@ -362,7 +362,7 @@ def test_journaled_keys_are_served_again_after_disks_were_too_slow_to_store_vote
         try:
             await world.until_whole(30)
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr("cacheservice.node.cluster.votes.SAVE_MS", 0)
+                patch.setattr("cacheservice.node.agreement.votes.SAVE_MS", 0)
                 node = world.nodes["n1"].node
                 node.agreement.end_term(node.ownership.term, "n2")
                 await asyncio.sleep(2)

@@ -12,9 +12,9 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.sorted_sets import PackedSortedSet
 from cacheservice.node.collections.tree import rows_between
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Change, Set, Touch, TransactionResult, Upload, bytes_in
 from cacheservice.node.shard import large
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.tasks import resolve
 from cacheservice.persistence.blocks import PARTS
 from cacheservice.server.codecs import collections as codec

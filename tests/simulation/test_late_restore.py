@@ -9,8 +9,9 @@ from random import Random
 import pytest
 
 from cacheservice.node.operations import Delete, Increment, Operation, Set, Touch
-from cacheservice.node.shard import tombstones, writing
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.shard import writing
+from cacheservice.node.tombstones import tombstones
+from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
 from tests.simulation.restarts import (
@@ -314,9 +315,9 @@ async def delete_too_much(world: World) -> None:
 @pytest.mark.parametrize(
     ("bound", "value", "exceed"),
     [
-        ("shard.tombstones.MAX_RETAINED_BYTES", 1_000, write_too_much),
-        ("budgets.MAX_TABLE_BYTES", 3 * tombstones.RANGE_TOMBSTONE_BYTES, invalidate_too_much),
-        ("budgets.MAX_TABLE_BYTES", 1_000, delete_too_much),
+        ("tombstones.tombstones.MAX_RETAINED_BYTES", 1_000, write_too_much),
+        ("memory.budgets.MAX_TABLE_BYTES", 3 * tombstones.RANGE_TOMBSTONE_BYTES, invalidate_too_much),
+        ("memory.budgets.MAX_TABLE_BYTES", 1_000, delete_too_much),
     ],
 )
 def test_nothing_comes_back_if_more_happens_than_a_node_remembers(

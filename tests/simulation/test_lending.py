@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import OriginBusy
-from cacheservice.node.loading_read import LoadingRead
+from cacheservice.node.loading.loading_read import LoadingRead
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import TO_LOAD, Get, GetResult, Result, Set
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from tests.simulation.fleet import Fleet
 from tests.simulation.marks import in_simulation
 from tests.simulation.virtual_time import run

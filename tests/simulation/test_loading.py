@@ -11,11 +11,11 @@ from random import Random
 
 import pytest
 
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
     GetOutcome,
 )
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.chaos import QUIET_SECONDS, Chaos
 from tests.simulation.loaders import (
     HOUR_MS,

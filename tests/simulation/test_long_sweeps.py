@@ -9,9 +9,9 @@ import pytest
 
 from cacheservice.errors import NotReady
 from cacheservice.node.invalidation import sweeper
+from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.node.operations import Get, Increment, Set
-from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.scenarios import call, simulate
 from tests.simulation.world import World
 

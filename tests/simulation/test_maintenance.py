@@ -12,10 +12,10 @@ from unittest.mock import patch
 import pytest
 
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Get, Set
 from cacheservice.node.shard import merging
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy
 from cacheservice.util.steps import chunks
 from tests.simulation.absences import ITEMS, NAMESPACES, RESTART_SECONDS, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation

@@ -13,7 +13,7 @@ from cacheservice.clock import LOGICAL_BITS
 from cacheservice.errors import Unavailable
 from cacheservice.node.cluster.transport import Missed, PeerUnreachable
 from cacheservice.node.operations import Get, Set
-from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_BYTES, Applied, RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import RANGE_TOMBSTONE_BYTES, Applied, RangeKind, RangeTombstone
 from tests.simulation.scenarios import call, invalidate_tag, isolate, key_of, simulate, until
 from tests.simulation.virtual_time import run
 from tests.simulation.world import SimNode, World
@@ -152,7 +152,7 @@ def test_an_invalidation_holds_for_a_key_whose_owners_are_both_away(
         assert bool((await call(world, "n4", Get(other))).value) is (trouble != "overflow")
 
     if trouble == "overflow":
-        monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 8 * RANGE_TOMBSTONE_BYTES)
+        monkeypatch.setattr("cacheservice.node.memory.budgets.MAX_TABLE_BYTES", 8 * RANGE_TOMBSTONE_BYTES)
     simulate(7 if trouble == "coordinator" else 5, story)
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from cacheservice.errors import NamespaceFull, NoOwnerReachable, TooFewReplicas
 from cacheservice.node.cluster.availability import Cause, assess
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
     Delete,
     Get,
@@ -20,7 +21,6 @@ from cacheservice.node.operations import (
     SetResult,
     TransactionResult,
 )
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.server.status import facts_of
 from tests.simulation.scenarios import call, until
 from tests.simulation.virtual_time import run

@@ -14,8 +14,8 @@ import pytest
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.configuration import MAX_SCANNED, covering
 from cacheservice.node.operations import Delete, Get, GetOutcome, Set
-from cacheservice.node.shard.tombstones import RangeKind
 from cacheservice.node.tasks import resolve
+from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.simulation import redis_commands
 from tests.simulation.absences import ITEMS, Site, on_site

@@ -11,10 +11,10 @@ import pytest
 from cacheservice.clock import LOGICAL_BITS
 from cacheservice.errors import NotOnDisk, Unavailable
 from cacheservice.node.cluster.configuration import Message
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Operation, Set
 from cacheservice.node.shard import merging
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.store import Entry
 from tests.simulation.scenarios import MIXED_KEYS, call, heal, invalidate_tag, isolate, key_of, simulate
 from tests.simulation.virtual_time import run

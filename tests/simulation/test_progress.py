@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.node.operations import Set
-from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import Applied, RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import Applied, RangeKind, RangeTombstone
 from tests.simulation.scenarios import simulate
 from tests.simulation.workload import transaction
 from tests.simulation.world import SimNode, World

@@ -8,10 +8,10 @@ from itertools import count, permutations
 
 import pytest
 
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Set, Touch
 from cacheservice.node.regions.messages import RegionsConfig
 from cacheservice.node.regions.modes import RegionMode, with_mode
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from tests.simulation.pages import KEYS, hits, write
 from tests.simulation.regions.history import History
 from tests.simulation.regions.region import Region

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cacheservice.node.shard import tombstones
+from cacheservice.node.tombstones import tombstones
 from tests.simulation.history import Violation
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.regions.mutants import MUTANTS

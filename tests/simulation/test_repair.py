@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from cacheservice.node.cluster.agreement import PROPOSER_BITS
-from cacheservice.node.cluster.succession import Survey
+from cacheservice.node.agreement.agreement import PROPOSER_BITS
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Delete, Get, Set
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.succession.succession import Survey
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.scenarios import call, heal, isolate, key_of, simulate, until
 from tests.simulation.world import World
 

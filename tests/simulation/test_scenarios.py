@@ -1,4 +1,4 @@
-"""Runs the stories in scenarios/, which show the rules of node/cluster/quorums.py and of the merge.
+"""Runs the stories in scenarios/, which show the rules of node/succession/quorums.py and of the merge.
 
 A line is a method of `Story` with its arguments, and after "->" what it must return. `REWRITE=1` replaces the
 results in the files by those found. A key such as `page:n1,n2` stands for one with those owners at the start,
@@ -17,8 +17,8 @@ import pytest
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node import operations as ops
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
+from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.resp.transaction import build
 from tests.simulation.restarts import snapshot_all
 from tests.simulation.virtual_time import now, run

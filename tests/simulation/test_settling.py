@@ -10,9 +10,9 @@ from random import Random
 
 import pytest
 
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Delete, Get, GetResult, Set
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.loaders import HOUR_MS, Caller, Origin
 from tests.simulation.marks import in_simulation
 from tests.simulation.scenarios import call

@@ -11,7 +11,7 @@ import pytest
 from cacheservice.clock import Clock
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Delete, Increment, Set, SetResult
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.marks import in_simulation
 from tests.simulation.restarts import (
     KEYS,
@@ -267,7 +267,7 @@ def test_nodes_that_went_one_after_the_other_bring_nothing_back(
     seed: int, crashes: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither what was replaced by values that have expired, nor what was deleted if tombstones were many."""
-    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 1_000)
+    monkeypatch.setattr("cacheservice.node.memory.budgets.MAX_TABLE_BYTES", 1_000)
 
     async def story(world: World) -> None:
         await write(world, KEYS, b"old")

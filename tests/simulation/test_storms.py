@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import TO_LOAD, Get, GetOutcome, GetResult, Operation, Release, Result, Set
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
 

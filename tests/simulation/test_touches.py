@@ -7,13 +7,13 @@ import asyncio
 import pytest
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Operation, Set, Touch, bytes_in
 from cacheservice.node.shard import writing
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from tests.simulation.virtual_time import run
 from tests.simulation.workload import transaction
 from tests.simulation.world import World
-from tests.unit.node.cluster import Cluster, key_owned_by
+from tests.unit.node.nodes import Cluster, key_owned_by
 
 KEY, VALUE = key_owned_by("n2", "n3"), b"v" * 20_000
 

@@ -13,9 +13,9 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Ticket
 from cacheservice.node.collections.encoding import count_in
 from cacheservice.node.operations import Transaction
-from cacheservice.node.shard.keyspace import Keyspace
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeTombstone
+from cacheservice.node.transactions.keyspace import Keyspace
 
 SESSION_MS = 3_000
 """Time after which a node loses its places, unless it renews its session."""

@@ -11,10 +11,10 @@ from typing import Any
 from cacheservice.errors import NotReady
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.blocking.lines import Lines
-from cacheservice.node.budgets import UNRESTRICTED, text_bytes
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Ticket, Transport
 from cacheservice.node.deferred import Deferred
+from cacheservice.node.memory.budgets import UNRESTRICTED, text_bytes
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import Tasks
 

@@ -1,1 +1,1 @@
-"""Agrees on which nodes are members and up to date, and defines the interface for calls to other nodes."""
+"""Says which nodes own a key in the present term, and defines the interface for calls to other nodes."""

@@ -6,7 +6,7 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.configuration import Configuration, Status
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.namespaces import Guarantee
 
 OVERDUE_MS = 15_000
 """Time after which an excluded node's keys get new owners, although gossip has not declared it dead."""

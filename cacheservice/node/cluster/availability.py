@@ -15,7 +15,7 @@ from cacheservice.errors import format_names
 from cacheservice.node.cluster.absences import OVERDUE_MS, PATIENCE_MS
 from cacheservice.node.cluster.configuration import MIN_STRICT_COPIES, Configuration, Placement
 from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.ring import shared_ring
 
 DEBOUNCE_MS = 1_000

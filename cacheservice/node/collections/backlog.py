@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from cacheservice.node.budgets import BudgetedTable, Budgets
 from cacheservice.node.collections.large import Delta
+from cacheservice.node.memory.budgets import BudgetedTable, Budgets
 
 MAX_BACKLOG_BYTES = 8 << 20
 DELTA_BYTES: Final = 450

@@ -17,14 +17,14 @@ from typing import NamedTuple, Protocol
 
 from cacheservice.clock import Clock
 from cacheservice.errors import EntriesLost, NotReady, Overloaded
-from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.cluster.ownership import Holders, Layout, Ownership
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.export.index import KeyIndex, bound_at, point_of
 from cacheservice.node.export.pieces import Piece, Within
 from cacheservice.node.export.pins import Pins
 from cacheservice.node.export.sections import Sections
-from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.memory.budgets import UNRESTRICTED
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import version_of
 from cacheservice.store.locators import Locators

@@ -19,9 +19,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from cacheservice.errors import Overloaded
-from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.tree import unshared_memory
+from cacheservice.node.memory.budgets import UNRESTRICTED
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store
 

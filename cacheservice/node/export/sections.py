@@ -12,8 +12,8 @@ from zlib import crc32
 
 from cacheservice.errors import NotReady
 from cacheservice.keys import DATABASE_0
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.shard.colocation import Colocation
-from cacheservice.node.shard.namespaces import Guarantee, Namespaces
 
 MAX_SECTIONS: Final = 127
 """A section's number is the first byte of a signed integer."""

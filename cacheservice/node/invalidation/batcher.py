@@ -20,7 +20,7 @@ from typing import NamedTuple
 from cacheservice.clock import Clock
 from cacheservice.errors import INVALIDATION_KEY, REFUSED, CacheServiceError
 from cacheservice.node.invalidation.sender import TOMBSTONES_PER_REQUEST
-from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind
+from cacheservice.node.tombstones.tombstones import InvalidationResult, RangeKind
 
 MAX_WAIT_SHARE = 1 / 8
 """Share of its timeout for which a batch waits for the one ahead."""

@@ -22,19 +22,19 @@ from dataclasses import dataclass
 from itertools import groupby
 
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration, count_domains
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.cluster.transport import Missed, PeerUnreachable, Transport
 from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.invalidation.sender import RangeTombstoneSender, Span, by_seniority
+from cacheservice.node.invalidation.sweeps import Sweeps
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.rebalancing.debts import Debts
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
 from cacheservice.node.tasks import Tasks
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import tags_of, version_of
 
 MAX_MARKS = 4_096

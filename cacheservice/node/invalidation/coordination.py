@@ -39,7 +39,7 @@ from cacheservice.errors import (
     NotOnDisk,
     NotReady,
 )
-from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
@@ -51,13 +51,13 @@ from cacheservice.node.invalidation.catch_up import CatchUp, hold_all_copies
 from cacheservice.node.invalidation.flusher import Flusher
 from cacheservice.node.invalidation.sender import Broadcast, RangeTombstoneSender, Span
 from cacheservice.node.invalidation.sweeper import Sweeper
+from cacheservice.node.invalidation.sweeps import Sweeps
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.observer import ClusterObserver
 from cacheservice.node.rebalancing.debts import Debts
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import CALLER
-from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import (
+from cacheservice.node.tombstones.tombstones import (
     FLUSHED_KINDS,
     RANGE_TOMBSTONE_MS,
     Applied,
@@ -67,7 +67,7 @@ from cacheservice.node.shard.tombstones import (
     covered_policies,
     plain_kind,
 )
-from cacheservice.node.shard.unswept import Sweep
+from cacheservice.node.tombstones.unswept import Sweep
 from cacheservice.store.prefixes import Prefixes
 
 MAX_COORDINATED = 2_000
@@ -84,7 +84,7 @@ _DURABLE_KINDS = {RangeKind.TAG: RangeKind.DURABLE_TAG, RangeKind.PREFIX: RangeK
 
 @dataclass(frozen=True, slots=True)
 class _Announcement:
-    """Range tombstones that the nodes expect; see shard/source_versions.py. Times are by `Clock.now_ms`."""
+    """Range tombstones that the nodes expect; see source_versions.py. Times are by `Clock.now_ms`."""
 
     tombstones: list[RangeTombstone]
     processes: dict[str, int]

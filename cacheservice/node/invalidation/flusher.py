@@ -1,8 +1,8 @@
 """Gradual flushes: each covered entry becomes a miss at a moment that its key's hash gives.
 
-The configuration says which flushes there are (cluster/flushes.py), and each node carries them out alone. It
-rejects entries whose moment has passed (`RangeTombstones.ramps`), removes those that it holds, and records a
-range tombstone at the end. Only volatile keys are covered.
+The configuration says which flushes there are (succession/flushes.py), and each node carries them out alone.
+It rejects entries whose moment has passed (`RangeTombstones.ramps`), removes those that it holds, and records
+a range tombstone at the end. Only volatile keys are covered.
 """
 
 from __future__ import annotations
@@ -16,13 +16,19 @@ from math import inf
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
-from cacheservice.node.budgets import UNRESTRICTED, Budgets
-from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Flush
-from cacheservice.node.cluster.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, estimated, has_room, is_carried
 from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import (
+from cacheservice.node.succession.flushes import (
+    MAX_FLUSHES,
+    MAX_PATTERN_BYTES,
+    estimated,
+    has_room,
+    is_carried,
+)
+from cacheservice.node.tombstones.tombstones import (
     FLUSHED_KINDS,
     RANGE_TOMBSTONE_MS,
     Ramp,

@@ -18,13 +18,13 @@ from functools import reduce
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.cluster.transport import Origin, PeerUnreachable, Transport
-from cacheservice.node.shard.tombstones import Applied, RangeTombstone, RangeTombstones
+from cacheservice.node.tombstones.tombstones import Applied, RangeTombstone, RangeTombstones
 
 TOMBSTONES_PER_REQUEST = 1_000
 MAX_RECEIPTS = 16

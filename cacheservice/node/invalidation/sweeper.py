@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable
 from contextvars import copy_context
 
 from cacheservice.errors import NotReady
-from cacheservice.node.budgets import text_bytes
+from cacheservice.node.invalidation.sweeps import Sweeps
+from cacheservice.node.memory.budgets import text_bytes
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.sweeps import Sweeps
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, plain_kind
-from cacheservice.node.shard.unswept import Sweep
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone, plain_kind
+from cacheservice.node.tombstones.unswept import Sweep
 
 MAX_UNSWEPT_BYTES = 32 << 20
 """Memory for the sweeps that have outlived their callers."""

@@ -22,7 +22,7 @@ from cacheservice.node.operations import DeleteCause
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.observer import Deleter, ShardObserver
 from cacheservice.node.shard.stats.traffic import CALLER, MAX_NAME_LENGTH
-from cacheservice.node.shard.tombstones import OPT_IN_KINDS, RangeKind, RangeTombstone, plain_kind
+from cacheservice.node.tombstones.tombstones import OPT_IN_KINDS, RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import (
     PartitionedStore,
     Store,

@@ -8,7 +8,7 @@ from typing import Final
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Layout
-from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.namespaces import Guarantee
 
 GAP_MS: Final = 3_600_000
 """Time for which a loss or handoff may explain a miss. Later, most keys that are in use have been read."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias
 
 from cacheservice.limits import MAX_COMBINED_BYTES
-from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
 
 MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
 """Maximum size of all messages that wait on a node, for its subscribers and for other nodes."""

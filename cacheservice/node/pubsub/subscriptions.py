@@ -8,9 +8,9 @@ from itertools import islice
 
 from cacheservice.clock import Clock
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.memory.budgets import UNRESTRICTED
 from cacheservice.node.pubsub.backlog import (
     NO_POSITION,
     Delivery,

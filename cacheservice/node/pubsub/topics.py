@@ -18,9 +18,9 @@ from cacheservice.errors import (
     format_key,
     value_too_large,
 )
-from cacheservice.node.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.pubsub.backlog import (
     MAX_WAITING_BYTES,
     DeliveryMemory,

@@ -17,9 +17,9 @@ reads reorder them between the passes, and an interrupted handoff goes on with t
 A node pauses while it lags itself. A key with an excluded owner keeps its mark, and its pass is repeated.
 There is no final comparison of all keys, so a receiver must never confirm an entry that it has not stored.
 
-A partial handoff (cluster/reservations.py) sends only retained entries. It verifies and drops only those, and
-the missed keys, so it walks no partition without retained entries. Only if replicas lack other entries does a
-node that steps aside also send these *sole copies*, for as long as it has time.
+A partial handoff (succession/reservations.py) sends only retained entries. It verifies and drops only those,
+and the missed keys, so it walks no partition without retained entries. Only if replicas lack other entries
+does a node that steps aside also send these *sole copies*, for as long as it has time.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from typing import TypeVar
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.rebalancing.estimate import HandoffMeter
 from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.rebalancing.missed_keys import MissedKeys
@@ -52,7 +53,6 @@ from cacheservice.node.rebalancing.plan import (
 )
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import shared_ring

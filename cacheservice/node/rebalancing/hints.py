@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Final
 
-from cacheservice.node.budgets import UNRESTRICTED, Budget, Budgets, text_bytes
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budget, Budgets, text_bytes
 from cacheservice.util.scheduler import Scheduler
 
 HINT_PART: Final = 8

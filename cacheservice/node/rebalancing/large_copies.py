@@ -19,12 +19,12 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.collections.large import Delta, Summary, encode_deltas
 from cacheservice.node.collections.parts import CopyProgress
 from cacheservice.node.collections.stored import summary_start
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.rebalancing.colder import colder_below
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.shard import large, merging
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 
 _log = logging.getLogger(__name__)

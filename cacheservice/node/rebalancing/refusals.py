@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.rebalancing.debts import Debts
 from cacheservice.node.rebalancing.hints import Hints, hint_budget
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 
 

@@ -8,17 +8,17 @@ from functools import partial
 from itertools import compress, starmap
 from operator import lt, ne
 
-from cacheservice.node.cluster.agreement import Agreement
-from cacheservice.node.cluster.in_flight import Delivery, InFlight
+from cacheservice.node.agreement.agreement import Agreement
+from cacheservice.node.batches.entry_block import EntryBlock, keys_and_versions
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import NO_BASE, Change
+from cacheservice.node.rebalancing.in_flight import Delivery, InFlight
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches, blocks_of, changes_of
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
-from cacheservice.node.shard.entry_block import EntryBlock, keys_and_versions
 from cacheservice.node.shard.shard import Shard
 from cacheservice.util.steps import Steps, chunks
 

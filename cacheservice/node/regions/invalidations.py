@@ -24,7 +24,7 @@ from cacheservice.errors import (
     ResourceExhausted,
 )
 from cacheservice.keys import DATABASE_0_TAG
-from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.invalidation.coordination import Invalidations
@@ -35,7 +35,12 @@ from cacheservice.node.regions.messages import Action, Request
 from cacheservice.node.regions.modes import modes_in
 from cacheservice.node.regions.outbox.outbox import Outbox
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import FLUSHED_KINDS, InvalidationResult, RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import (
+    FLUSHED_KINDS,
+    InvalidationResult,
+    RangeKind,
+    RangeTombstone,
+)
 
 RETRY_MS = 100
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from enum import IntEnum
 
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import OPT_IN_KINDS, RangeKind
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.tombstones.tombstones import OPT_IN_KINDS, RangeKind
 
 
 class RegionMode(IntEnum):

@@ -14,13 +14,13 @@ from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import GAP, REMOVAL, TAG, VALUE, OutboxRecord
-from cacheservice.node.primary import Primary
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members
 from cacheservice.node.regions.messages import BATCH_RECORDS, TIMEOUT_MS, Action, Request
 from cacheservice.node.regions.modes import RegionMode, mode_of, modes_in
 from cacheservice.node.regions.outbox.backups import Backups
 from cacheservice.node.regions.outbox.outbox import Outbox, Slot
+from cacheservice.node.requests.primary import Primary
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard

@@ -38,8 +38,8 @@ from cacheservice.node.regions.outbox.recorder import Recorder
 from cacheservice.node.regions.outbox_replication import OutboxReplication
 from cacheservice.node.regions.sender import Sender
 from cacheservice.node.regions.warming import Warming
-from cacheservice.node.shard.tombstones import InvalidationResult, RangeKind, RangeTombstone
 from cacheservice.node.tasks import resolve
+from cacheservice.node.tombstones.tombstones import InvalidationResult, RangeKind, RangeTombstone
 
 _log = logging.getLogger(__name__)
 

@@ -12,10 +12,10 @@ from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
-from cacheservice.node.budgets import UNRESTRICTED, text_bytes
 from cacheservice.node.cluster.ownership import Layout, Ownership
+from cacheservice.node.memory.budgets import UNRESTRICTED, text_bytes
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.operations import WRITE, Change, Transaction
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 
 MAX_FORKED_BYTES = 32 << 20

@@ -18,9 +18,9 @@ from collections.abc import Callable
 
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.configuration import Configuration, covering
-from cacheservice.node.cluster.in_flight import InFlight
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.rebalancing.in_flight import InFlight
 from cacheservice.node.rebalancing.plan import add_by_primary
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, TIMEOUT_MS
 from cacheservice.node.shard.disk.disk import NOT_DURABLE

@@ -43,12 +43,14 @@ from typing import assert_never
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
 from cacheservice.limits import MAX_BATCH
+from cacheservice.node.batches.entry_block import keys_and_versions
 from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable, Transport
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import summary_start
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
@@ -56,8 +58,6 @@ from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites
 from cacheservice.node.replication.written_keys import WrittenKeys
 from cacheservice.node.shard import large, merging, room
-from cacheservice.node.shard.entry_block import keys_and_versions
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Entry, Packed, pack

@@ -6,10 +6,12 @@ from collections.abc import Callable, Sequence
 from itertools import groupby
 
 from cacheservice.errors import NotOnDisk, NotReady
-from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.agreement.agreement import Agreement
+from cacheservice.node.batches.entry_block import EntryBlock, keys_and_versions
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.rebalancing.colder import LARGE_BYTES, displace_colder, oldest_in_use
@@ -17,12 +19,11 @@ from cacheservice.node.rebalancing.hints import Hints, hint_budget
 from cacheservice.node.rebalancing.plan import is_next_primary
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.replicator import Replicator
-from cacheservice.node.shard import large, merging, transactions
+from cacheservice.node.shard import large, merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
-from cacheservice.node.shard.entry_block import EntryBlock, keys_and_versions
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import DOUBT_MS
+from cacheservice.node.tombstones.tombstones import DOUBT_MS
+from cacheservice.node.transactions import execution
 from cacheservice.store import source_version_of
 from cacheservice.util.steps import KEYS_PER_STEP
 
@@ -160,10 +161,10 @@ class Replica:
         if self._node_id in holders.in_sync[:-1]:
             keys = [change.key for change in changes]
             self._shard.unconfirmed.receive(sender, mark.version, keys, mark.confirmed_below)
-        changes = transactions.resolved(self._shard, changes)
+        changes = execution.resolved(self._shard, changes)
         if all(change.kind != UNRESOLVED for change in changes):
             self._discard_unacknowledged(changes)
-        return transactions.merge(self._shard, changes)
+        return execution.merge(self._shard, changes)
 
     def _merge_or_postpone(self, change: Change) -> int:
         """Merges a change, unless it is old and could replace a write that this node has yet to offer.

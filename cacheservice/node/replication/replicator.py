@@ -13,26 +13,26 @@ from typing import Any, Final
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, NotOnDisk, NotReady, TooFewReplicas, format_key
-from cacheservice.node.cluster.agreement import Agreement
-from cacheservice.node.cluster.in_flight import Delivery, InFlight
+from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wait_ms, timeout_for_size_ms
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
 from cacheservice.node.rebalancing.debts import Debts
+from cacheservice.node.rebalancing.in_flight import Delivery, InFlight
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.schedule import Schedule
+from cacheservice.node.replication.takeover import Acks, Takeover
+from cacheservice.node.replication.window import Window
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import Group
-from cacheservice.node.takeover import Acks, Takeover
-from cacheservice.node.window import Window
 from cacheservice.telemetry.latency import CALL_WAITS, REPLICAS
 
 TIMEOUTS_PER_REQUEST: Final = 4
@@ -68,7 +68,7 @@ class _Write:
         self.delivery: Delivery | None = None
         """None while the write sends no requests."""
         self.may_overtake = True
-        """False once all earlier values of the keys have arrived; see cluster/in_flight.py."""
+        """False once all earlier values of the keys have arrived; see rebalancing/in_flight.py."""
         self.size = bytes_in(changes)
         self.charge = 0
         """The bytes that it holds of the `Window`."""

@@ -12,9 +12,9 @@ from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.ownership import Layout, Ownership
-from cacheservice.node.shard.namespaces import Guarantee
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeTombstone
 
 FILTER_BYTES: Final = 1 << 20
 """After 100,000 keys, one in 1,800 others counts as written too; after a million, one in 22."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from cacheservice.node.budgets import BudgetedTable, Budgets, text_bytes
+from cacheservice.node.memory.budgets import BudgetedTable, Budgets, text_bytes
 
 MAX_ABSENCE_BYTES: Final = 8 << 20
 """Memory limit for absences. Beyond it, the largest account loses its least recently watched ones."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from cacheservice.node.shard.tombstones import RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeTombstone
 
 
 class ChangeListener(Protocol):

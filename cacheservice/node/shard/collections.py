@@ -21,6 +21,7 @@ from cacheservice.node.collections.encoding import (
 from cacheservice.node.collections.forms import fitted
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.stored import StoredCollection, pack_collection, start_of, unpack_head
+from cacheservice.node.loading.leases import version_in
 from cacheservice.node.operations import (
     AwaitedLoad,
     Change,
@@ -31,7 +32,6 @@ from cacheservice.node.operations import (
     WriteCollection,
 )
 from cacheservice.node.shard import expiry, large, room
-from cacheservice.node.shard.leases import version_in
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard, is_present
 from cacheservice.store import (

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from cacheservice.errors import InvalidArgument, format_key
-from cacheservice.node.shard.namespaces import Guarantee, Namespaces
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.ring import colocated_in, placement_tag
 
 TOGETHER: Final = "keys with the same hash tag, such as {user:1}:a, or of one namespace with colocate = true"

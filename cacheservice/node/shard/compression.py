@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, cast
 
 from cacheservice.keys import namespace_of
-from cacheservice.node.shard.namespaces import Namespaces
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.shard.stats.busiest_names import BusiestNames
 from cacheservice.store import (
     MIN_SAVING,

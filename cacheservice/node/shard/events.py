@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple, assert_never
 
 from cacheservice.clock import Clock
-from cacheservice.node.budgets import UNRESTRICTED, Budget, text_bytes
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budget, text_bytes
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 
 WATCHER_BYTES = 16 * 1024
 """Minimum number of bytes that a watcher is charged to its memory budget."""

@@ -12,9 +12,11 @@ from cacheservice.errors import (
     ResourceExhausted,
     format_key,
 )
+from cacheservice.node.batches.entry_block import EntryBlock
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.stored import summary_start
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.operations import (
     ABSENCE,
     CHECK,
@@ -26,8 +28,6 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.shard import large
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
-from cacheservice.node.shard.entry_block import EntryBlock
-from cacheservice.node.shard.namespaces import Guarantee
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import (

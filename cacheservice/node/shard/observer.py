@@ -7,7 +7,7 @@ from enum import IntEnum
 from cacheservice.node.operations import DeleteCause, Lease, Verification
 from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.disk.disk import Disk
-from cacheservice.node.shard.tombstones import RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeTombstone
 from cacheservice.store import StoreObserver
 
 

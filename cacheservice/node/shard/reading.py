@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, cast
 
+from cacheservice.node.batches.columns import Reads
+from cacheservice.node.batches.response_size import ROW_BYTES, overflowing_positions, popped_bytes
 from cacheservice.node.collections.large import large_in
+from cacheservice.node.loading.leases import EARLIEST_LOADS
+from cacheservice.node.loading.origins import NodeOrigin
 from cacheservice.node.operations import (
     BLANK_TICKET,
     EXCLUSIVE,
@@ -31,10 +35,6 @@ from cacheservice.node.operations import (
     is_pop,
 )
 from cacheservice.node.shard import collections
-from cacheservice.node.shard.columns import Reads
-from cacheservice.node.shard.leases import EARLIEST_LOADS
-from cacheservice.node.shard.origins import NodeOrigin
-from cacheservice.node.shard.response_size import ROW_BYTES, overflowing_positions, popped_bytes
 from cacheservice.node.shard.shard import Shard, outcome_of
 from cacheservice.store import (
     VIEWED_BYTES,

@@ -18,7 +18,7 @@ from typing import Final
 
 from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.budgets import UNRESTRICTED, Budgets, text_bytes
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.operations import Change
 from cacheservice.node.shard.colocation import Colocation
 

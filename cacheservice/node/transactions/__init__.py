@@ -1,1 +1,1 @@
-"""Decides when a primary runs a transaction. The rest of the node uses only `Transactions`."""
+"""Decides when a primary runs a transaction, and executes it on the shard."""

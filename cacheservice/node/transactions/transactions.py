@@ -11,10 +11,10 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import Change, Result, Run, Transaction
 from cacheservice.node.replication.forked_writes import ForkedWrites, contested
-from cacheservice.node.shard import transactions
-from cacheservice.node.shard.keyspace import Keyspace
-from cacheservice.node.shard.open_keyspace import DropStale
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.transactions import execution
+from cacheservice.node.transactions.keyspace import Keyspace
+from cacheservice.node.transactions.open_keyspace import DropStale
 from cacheservice.node.transactions.queue import Outcome, TransactionQueue, postponed
 from cacheservice.node.transactions.time_share import TimeShare
 
@@ -71,7 +71,7 @@ class Transactions:
             )
         observer.begin_transaction(operation)
         try:
-            result, changes = transactions.execute(
+            result, changes = execution.execute(
                 self._shard, self._clock, operation, room, run, self._drop_stale, max_keys
             )
         finally:

@@ -12,10 +12,10 @@ from enum import IntEnum
 from typing import Final
 
 from cacheservice.errors import format_key
-from cacheservice.node.budgets import BudgetedTable, text_bytes
+from cacheservice.node.loading.load_limits import LoadLimits
+from cacheservice.node.memory.budgets import BudgetedTable, text_bytes
+from cacheservice.node.namespaces import NamespacePolicy
 from cacheservice.node.operations import SHORT_FIRST, Lease, Verification
-from cacheservice.node.shard.load_limits import LoadLimits
-from cacheservice.node.shard.namespaces import NamespacePolicy
 from cacheservice.node.shard.observer import HitVerifier
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring

@@ -24,8 +24,8 @@ from pydantic import (
 
 from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.limits import MAX_KEY_BYTES
-from cacheservice.node.budgets import Accounts
-from cacheservice.node.shard.quotas import Quota
+from cacheservice.node.memory.budgets import Accounts
+from cacheservice.node.memory.quotas import Quota
 from cacheservice.server.auth.principals import Principal
 from cacheservice.server.codecs.watch import MAX_PREFIXES
 from cacheservice.server.config import Size

@@ -18,10 +18,12 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.driver.v1.driver_pb2 import KeyOperation
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import BULK_BYTES, DEFAULT_POP_BYTES, MAX_BATCH, MAX_MEMBER_BYTES, MAX_POP_BYTES
+from cacheservice.node.batches.response_size import too_large
 from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, ExpiringValue
 from cacheservice.node.collections.sorted_sets import AddRule, ScoreRange, SortedSetView
 from cacheservice.node.collections.stored import StoredCollection
+from cacheservice.node.loading.leases import MAX_SHARED_BYTES
 from cacheservice.node.operations import (
     CollectionOutcome,
     CollectionRead,
@@ -30,8 +32,6 @@ from cacheservice.node.operations import (
     ReadCollection,
     WriteCollection,
 )
-from cacheservice.node.shard.leases import MAX_SHARED_BYTES
-from cacheservice.node.shard.response_size import too_large
 from cacheservice.server.codecs import pages
 from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_, with_attempt
 from cacheservice.server.codecs.pages import ROW_BYTES, size_of

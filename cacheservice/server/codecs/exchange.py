@@ -8,9 +8,9 @@ from typing import Any, Final
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.limits import POP_HEADROOM_BYTES
+from cacheservice.node.batches.response_size import ROW_BYTES, pop_limit, without_reads
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import GetResult, Operation, ReleaseResult, Result
-from cacheservice.node.shard.response_size import ROW_BYTES, pop_limit, without_reads
 from cacheservice.peer.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.rpc.server import PendingResponse, internal_error, no_room

@@ -11,7 +11,9 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.keys import DATABASE_0_TAG
+from cacheservice.node.batches.columns import without_rows
 from cacheservice.node.cluster.transport import Origin
+from cacheservice.node.loading.permits import Demand, Loan, Report
 from cacheservice.node.operations import (
     Operation,
     Result,
@@ -19,9 +21,7 @@ from cacheservice.node.operations import (
     TransactionResult,
     Write,
 )
-from cacheservice.node.shard.columns import without_rows
-from cacheservice.node.shard.permits import Demand, Loan, Report
-from cacheservice.node.shard.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.scripting import DISABLED, SCRIPT_COMMANDS

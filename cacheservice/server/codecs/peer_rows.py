@@ -12,6 +12,8 @@ from librt.strings import BytesWriter, read_i64_le, write_i32_le, write_i64_le
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH, MAX_TTL_SECONDS
+from cacheservice.node.batches.columns import Reads
+from cacheservice.node.batches.rows import size_at
 from cacheservice.node.operations import (
     TO_LOAD,
     Delete,
@@ -27,8 +29,6 @@ from cacheservice.node.operations import (
     SetResult,
     Write,
 )
-from cacheservice.node.shard.columns import Reads
-from cacheservice.node.shard.rows import size_at
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs.columns import ReadRow
 from cacheservice.wire.flat import DELETE, GET, GET_OR_LEASE, INCREMENT, SET, fits_flat

@@ -5,7 +5,7 @@ An entry travels as the store packs it, so nothing here knows its fields. One ch
 1. the entries' LAYOUT (1 byte), the sender's clock (8 bytes), and the size of the notes (4 bytes);
 2. a note for each change that is more than a whole entry: its position (4 bytes), a byte of the flags below,
    and the parts that they announce;
-3. the keys and entries, as a snapshot has them (node/shard/rows.py). A deletion has an empty entry.
+3. the keys and entries, as a snapshot has them (node/batches/rows.py). A deletion has an empty entry.
 
 Numbers begin with their least significant byte. The receiver shifts the entries' times to its own clock.
 """
@@ -23,13 +23,13 @@ from zstandard import ZstdError
 
 from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
+from cacheservice.node.batches.entry_block import EntryBlock
+from cacheservice.node.batches.rows import read_head, size_at, write_head
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.collections.large import UnjoinedEntry, deltas_start
 from cacheservice.node.collections.stored import MAX_IDS_BYTES, summary_start
 from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark
 from cacheservice.node.outbox_records import REMOVAL
-from cacheservice.node.shard.entry_block import EntryBlock
-from cacheservice.node.shard.rows import read_head, size_at, write_head
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.peer.v1 import peer_pb2 as pb
 from cacheservice.server.codecs import decode, outbox_records

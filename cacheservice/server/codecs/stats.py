@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from cacheservice.node.loading.origins import Origins
 from cacheservice.node.misses.causes import MissCounts
 from cacheservice.node.misses.removals import MissCause
-from cacheservice.node.shard.origins import Origins
 from cacheservice.node.verification.verifier import Verdict, VerifiedHits
 from cacheservice.store import FACTORS, Store
 from cacheservice.v1 import admin_pb2 as pb

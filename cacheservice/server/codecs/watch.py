@@ -8,7 +8,7 @@ from typing import assert_never
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.shard.events import ChangeEvent, Lost, Notification
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.server.codecs.decode import key_
 
 MAX_PREFIXES = 100

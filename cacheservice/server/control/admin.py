@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from cacheservice.clock import Clock
 from cacheservice.errors import ClusterIdMismatch, FailedPrecondition, InvalidArgument, NotReady
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
+from cacheservice.node.invalidation.sweeps import NamespaceSize
 from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import TrafficCounters
-from cacheservice.node.shard.sweeps import NamespaceSize
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.admission import Admission

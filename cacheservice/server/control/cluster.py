@@ -7,8 +7,8 @@ from typing import Any
 
 from cacheservice.errors import NotReady
 from cacheservice.membership import Member
+from cacheservice.node.namespaces import Guarantee, NamespacePolicy
 from cacheservice.node.node import Node
-from cacheservice.node.shard.namespaces import Guarantee, NamespacePolicy
 from cacheservice.rpc.server import Context
 from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import gossip as gossip_codec

@@ -12,7 +12,7 @@ from contextlib import suppress
 from contextvars import Context
 
 from cacheservice.membership import Member
-from cacheservice.node.cluster.agreement import Agreement
+from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Lifeline
 from cacheservice.peer.v1.peer_pb2 import LifelineRequest, LifelineResponse
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, Connector

@@ -19,7 +19,7 @@ from functools import cache
 from itertools import chain, islice
 from pathlib import Path
 
-from cacheservice.node.budgets import Budgets
+from cacheservice.node.memory.budgets import Budgets
 from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.server import MemoryBudget, refusing_budget
 from cacheservice.store.account import MemoryAccount

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 
 from cacheservice.keys import FOLLOWER_NAMESPACE
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.regions.messages import RegionsConfig
 from cacheservice.node.regions.modes import RegionMode, with_mode
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.server.config import Settings
 
 _log = logging.getLogger(__name__)

@@ -11,8 +11,8 @@ from typing import Final
 from cacheservice.errors import CacheServiceError
 from cacheservice.keys import DATABASES, is_in_database_0, namespace_of
 from cacheservice.membership import Member
+from cacheservice.node.invalidation.sweeps import FEW_ENTRIES, RECOUNT_MS
 from cacheservice.node.node import Node
-from cacheservice.node.shard.sweeps import FEW_ENTRIES, RECOUNT_MS
 from cacheservice.resp.database import prefix_of
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.server.peers.admin import admin_of

@@ -10,15 +10,15 @@ from functools import partial
 
 from opentelemetry.sdk.metrics.export import Metric
 
-from cacheservice.node.budgets import UNRESTRICTED
 from cacheservice.node.cluster.availability import Availability, Cause, Served
 from cacheservice.node.cluster.configuration import Estimate
+from cacheservice.node.invalidation.sweeps import NamespaceSize
+from cacheservice.node.memory.budgets import UNRESTRICTED
 from cacheservice.node.misses.removals import MissCause
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.node.shard.stats.traffic import TrafficCounters
-from cacheservice.node.shard.sweeps import NamespaceSize
 from cacheservice.node.verification.verifier import Verdict
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.rpc.refused_handshakes import RefusedHandshakes

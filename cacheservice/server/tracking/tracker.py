@@ -10,10 +10,10 @@ from functools import partial
 from itertools import islice
 
 from cacheservice.driver.v1.driver_pb2 import WatchRequest
-from cacheservice.node.budgets import UNRESTRICTED, BudgetedTable, text_bytes
+from cacheservice.node.memory.budgets import UNRESTRICTED, BudgetedTable, text_bytes
 from cacheservice.node.node import Node
 from cacheservice.node.shard.events import MAX_SWEPT, PREFIX_BYTES, REFERENCE_BYTES, may_cover
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.server.codecs.watch import MAX_PREFIXES
 from cacheservice.server.tracking.feed import ClusterFeed
 from cacheservice.server.watch import Watches

@@ -1,6 +1,6 @@
 """Copies entries from one cluster to another, while applications write to both.
 
-The copier acts as a loader (node/shard/leases.py): it takes a key's lease in the target, then reads the
+The copier acts as a loader (node/loading/leases.py): it takes a key's lease in the target, then reads the
 source, and writes with the lease token. So concurrent writes, deletes and invalidations in the target win,
 and readers wait for the copy instead of querying their database.
 

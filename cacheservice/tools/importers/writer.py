@@ -1,8 +1,8 @@
 """Writes imported entries without overwriting newer data in the cluster.
 
-The writer acts as a loader (node/shard/leases.py): it takes a key's lease, reads the source, and writes with
-the lease token. So concurrent writes, deletes and invalidations win, and readers wait for the import instead
-of querying their database.
+The writer acts as a loader (node/loading/leases.py): it takes a key's lease, reads the source, and writes
+with the lease token. So concurrent writes, deletes and invalidations win, and readers wait for the import
+instead of querying their database.
 """
 
 from __future__ import annotations

@@ -15,8 +15,8 @@ from cacheservice.testing import LocalCluster
 def local_cluster(nodes: int, **settings: Any) -> Iterator[LocalCluster]:
     """Runs nodes in a thread. They do not take a stall of this process or its disk for a failure."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("cacheservice.node.cluster.agreement.READ_LEASE_MS", 60_000)
-        patch.setattr("cacheservice.node.cluster.votes.SAVE_MS", 20_000)
+        patch.setattr("cacheservice.node.agreement.agreement.READ_LEASE_MS", 60_000)
+        patch.setattr("cacheservice.node.agreement.votes.SAVE_MS", 20_000)
         patch.setattr("cacheservice.persistence.journal.STUCK_SECONDS", 20.0)
         patch.setattr("cacheservice.rpc.http2.channel.CONNECT_SECONDS", 5.0)
         patch.setattr("cacheservice.server.peers.channels.CONNECT_SECONDS", 5.0)

@@ -14,7 +14,7 @@ from cacheservice.node.regions.outbox.outbox import UNNEEDED, Outbox
 from cacheservice.node.regions.outbox.recorder import Recorder
 from cacheservice.node.regions.outbox_replication import OutboxReplication
 from cacheservice.node.regions.warming import Warming
-from cacheservice.node.shard import unswept
+from cacheservice.node.tombstones import unswept
 
 
 class Mutant(NamedTuple):

@@ -10,11 +10,11 @@ from random import Random
 from typing import Any
 
 from cacheservice.node.cluster.timeouts import READ_LEASE_MS
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.outbox_records import GAP
 from cacheservice.node.regions.messages import RegionsConfig
 from cacheservice.node.regions.modes import RegionMode, with_mode
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.history import Violation
 from tests.simulation.regions.history import COPY, INVALIDATE, LOCAL, History
 from tests.simulation.regions.region import Region

@@ -13,7 +13,7 @@ from typing import TypeVar
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import TO_LOAD, Delete, Get, GetResult, Operation, Set, Touch
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.server.codecs import collections as codec
 from cacheservice.store import Packed, value_of
 from cacheservice.v1 import collections_pb2 as pb

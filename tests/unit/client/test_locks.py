@@ -15,9 +15,9 @@ import pytest
 from cacheservice.client import Client, JsonCodec, Lock, SetResult, SyncClient, SyncLock, locks
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.errors import DeadlineExceeded, InvalidArgument, LockBusy, LockLost, OutcomeUnknown
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Delete, DeleteOutcome, Get, Operation
 from cacheservice.node.shard import writing
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.codecs import decode
 from cacheservice.store import Store

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.node.cluster import Cluster
+from tests.unit.node.nodes import Cluster
 
 
 @pytest.fixture

@@ -9,12 +9,12 @@ import pytest
 
 from cacheservice.clock import LOGICAL_BITS, ManualClock
 from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import ABSENCE, TO_LOAD, Change, Delete, Get, Set
 from cacheservice.node.shard import merging, reading, writing
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.blocks import (
     ENTRIES,
     JOURNALED,
@@ -114,7 +114,7 @@ async def test_a_background_restore_stops_at_its_time_limit() -> None:
 
 
 async def test_a_tombstone_of_the_snapshot_outlasts_later_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 1_000)
+    monkeypatch.setattr("cacheservice.node.memory.budgets.MAX_TABLE_BYTES", 1_000)
     at = Starting()
     at.blocks.insert(0, SnapshotBlock(TOMBSTONES, JOURNALED, [tombstone_row(KEYS[0], at.version + 1)]))
     late = await at.serve()

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from cacheservice.clock import MAX_FOLLOWED_MS, ManualClock, SystemClock
+from cacheservice.node.memory.quotas import Quota, Quotas
 from cacheservice.node.operations import Get, Set
 from cacheservice.node.shard import reading, writing
-from cacheservice.node.shard.quotas import Quota, Quotas
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.files import UnusableFiles
 from tests.unit.persistence.lives import KEYS, life
 

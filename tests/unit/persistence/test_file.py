@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.node.batches.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.blocks import (
     KINDS,
     SnapshotBlock,

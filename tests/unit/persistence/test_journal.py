@@ -18,7 +18,7 @@ import pytest
 
 from cacheservice.clock import SystemClock
 from cacheservice.errors import NotOnDisk, ResourceExhausted
-from cacheservice.node.shard import tombstones
+from cacheservice.node.tombstones import tombstones
 from cacheservice.persistence.files import DataFolder, UnusableFiles
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
@@ -119,7 +119,9 @@ async def test_an_invalidation_counts_however_many_came_after_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node that served had removed what it covers, and so could forget it."""
-    monkeypatch.setattr("cacheservice.node.budgets.MAX_TABLE_BYTES", 5 * tombstones.RANGE_TOMBSTONE_BYTES)
+    monkeypatch.setattr(
+        "cacheservice.node.memory.budgets.MAX_TABLE_BYTES", 5 * tombstones.RANGE_TOMBSTONE_BYTES
+    )
     async with AsyncExitStack() as stack:
         _, client = await serving(stack, folder)
         for key in KEYS[:20]:

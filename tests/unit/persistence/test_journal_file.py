@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.limits import BULK_BYTES
+from cacheservice.node.batches.rows import UnjoinedRows
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.sorted_sets import LargeSortedSet
-from cacheservice.node.shard.rows import UnjoinedRows
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.assembly import Assembly
 from cacheservice.persistence.blocks import (
     DROPPED,

@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
+from cacheservice.node.batches.rows import pack_rows, unpack_rows
 from cacheservice.node.cluster.configuration import Status
 from cacheservice.node.cluster.peers import ClusterView
-from cacheservice.node.cluster.succession import Survey, successor
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import Change
 from cacheservice.node.shard import merging
-from cacheservice.node.shard.rows import pack_rows, unpack_rows
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
+from cacheservice.node.succession.succession import Survey, successor
+from cacheservice.node.tombstones.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
 from cacheservice.persistence.blocks import ENTRIES as ENTRIES_KIND
 from cacheservice.persistence.blocks import (
     ENTRIES_PER_GROUP,
@@ -41,8 +41,8 @@ from cacheservice.persistence.snapshot import capture
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry, Store
 from cacheservice.util.scheduler import Scheduler
-from tests.unit.node.cluster import NO_NAMESPACES
 from tests.unit.node.no_transport import NoTransport
+from tests.unit.node.nodes import NO_NAMESPACES
 from tests.unit.store.entries import entry_with
 
 NOW = 1_000_000

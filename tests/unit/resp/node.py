@@ -8,10 +8,10 @@ from typing import Any
 import hiredis
 
 from cacheservice.clock import ManualClock
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Change, TransactionResult
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.transactions import execute
+from cacheservice.node.transactions.execution import execute
 from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows
 from cacheservice.resp.transaction import build
 from cacheservice.store import Store, value_start

@@ -17,7 +17,7 @@ LONG_LIMITS = {
     "server.peers.channels.CONNECT_SECONDS": 20.0,
     "server.peers.gossip._SEND_TIMEOUT_SECONDS": 20.0,
     "cli.stats.TIMEOUT_SECONDS": 20.0,
-    "node.cluster.votes.SAVE_MS": 20_000,
+    "node.agreement.votes.SAVE_MS": 20_000,
     "persistence.journal.STUCK_SECONDS": 20.0,
     "server.telemetry.otlp.LAST_PUSH_SECONDS": 20.0,
     "server.telemetry.tracing.LAST_PUSH_SECONDS": 20.0,

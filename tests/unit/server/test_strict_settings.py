@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from cacheservice.node.shard.namespaces import JournalMode
+from cacheservice.node.namespaces import JournalMode
 from cacheservice.server.config import Settings
 from cacheservice.server.from_settings import log_strict_requirements, namespaces_of
 

@@ -14,8 +14,8 @@ from librt.strings import read_i64_be
 from mypy_extensions import i64
 from xxhash import xxh3_64_digest
 
-from cacheservice.node.shard.namespaces import JournalMode, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.namespaces import JournalMode, Namespaces
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 
 _EMPTY: Final = 0
 _SOME: Final = 1

@@ -14,8 +14,8 @@ from zlib import crc32
 from cacheservice.errors import NotOnDisk
 from cacheservice.node.collections.large import Delta, Large, encode_deltas
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T
-from cacheservice.node.shard.namespaces import JournalMode, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone, covered_policies, plain_kind
+from cacheservice.node.namespaces import JournalMode, Namespaces
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone, covered_policies, plain_kind
 from cacheservice.store import tags_of
 from cacheservice.telemetry.latency import CALL_WAITS, DISK
 

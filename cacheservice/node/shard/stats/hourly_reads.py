@@ -11,7 +11,7 @@ from operator import itemgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
-from cacheservice.node.shard.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.node.batches.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.shard.stats.space_saving import SpaceSaving
 
 HOUR_MS: Final = 3_600_000

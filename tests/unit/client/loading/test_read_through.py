@@ -109,7 +109,7 @@ async def test_a_value_invalidated_during_its_load_is_not_cached(connect: Connec
 @pytest.fixture
 def long_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets nodes remember a key's first failed load for 3 s, not for a quarter of a second."""
-    monkeypatch.setattr("cacheservice.node.shard.leases.FIRST_PAUSE_MS", 3_000)
+    monkeypatch.setattr("cacheservice.node.loading.leases.FIRST_PAUSE_MS", 3_000)
 
 
 async def test_one_error_reaches_one_caller_and_costs_one_more_load(connect: Connect) -> None:

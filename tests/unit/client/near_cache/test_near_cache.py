@@ -17,7 +17,7 @@ from cacheservice.client.batching.batch import ReadBatch, VersionedReadBatch
 from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.batching.router import Router
 from cacheservice.driver.v1 import driver_pb2 as pb
-from cacheservice.node.shard.sweeps import Sweeps
+from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import LocalCluster, wait_until
 from tests.unit.client.internals import peek_copy, remembered_changes, router_of, set_clock_ahead

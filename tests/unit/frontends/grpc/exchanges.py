@@ -11,8 +11,8 @@ import grpc
 
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
+from cacheservice.node.batches.columns import Reads
 from cacheservice.node.operations import GetOutcome
-from cacheservice.node.shard.columns import Reads
 from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.builtin.pipelines import Pipelines
 from cacheservice.rpc.http2.memory_budget import MemoryBudget

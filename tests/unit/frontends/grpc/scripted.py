@@ -9,8 +9,8 @@ from cacheservice.clock import ManualClock
 from cacheservice.frontends.grpc.cache import CacheServicer
 from cacheservice.frontends.grpc.exchange import Exchange
 from cacheservice.node.cluster.peers import ClusterView
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
 from cacheservice.rpc.server import Method

@@ -125,7 +125,7 @@ async def test_a_waiter_without_a_turn_to_load_is_answered_before_its_deadline(
     stack: AsyncExitStack, clock: ManualClock, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # This is all the time that the owner has for the last read of a wait.
-    monkeypatch.setattr("cacheservice.node.lease_waits.MARGIN_MS", 20_000)
+    monkeypatch.setattr("cacheservice.node.loading.lease_waits.MARGIN_MS", 20_000)
     nodes = await two_nodes(stack, clock, max_loads_per_second=4)
     cache = cache_stub(nodes[name])
     assert (await leased(cache)).lease_token

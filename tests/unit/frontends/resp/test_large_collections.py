@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from cacheservice.node.budgets import Budgets
-from cacheservice.node.shard.cursors import CURSOR_BYTES, MAX_OPEN_BYTES, Cursors
+from cacheservice.node.collections.cursors import CURSOR_BYTES, MAX_OPEN_BYTES, Cursors
+from cacheservice.node.memory.budgets import Budgets
 from cacheservice.resp import database, slices
 from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
 from tests.unit.node.collections.tiny import tiny_sizes

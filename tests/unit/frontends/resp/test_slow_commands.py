@@ -8,8 +8,8 @@ import pytest
 
 from cacheservice.frontends.resp.registry import MAX_LOCAL_ARGUMENTS, find_local
 from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.shard.colocation import Colocation
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.transactions.time_share import TOLERATED_MS
 from cacheservice.resp import database
 from cacheservice.resp.protocol import Error

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from cacheservice.errors import Overloaded
-from cacheservice.node.lease_waits import LeaseWaits
+from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.store import is_provisional, load_ms_of
 from tests.unit.frontends.resp.clients import RedisCluster, redis_cluster
 from tests.unit.server.internals import lease_polls_started, node_of

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cacheservice.node.budgets import Accounts, Budgets
 from cacheservice.node.collections import tree
 from cacheservice.node.collections.backlog import Backlog
 from cacheservice.node.collections.encoding import LIST
@@ -25,6 +24,7 @@ from cacheservice.node.collections.tree import (
     spliced,
     unshared_memory,
 )
+from cacheservice.node.memory.budgets import Accounts, Budgets
 from tests.effort import examples
 from tests.unit.node.collections.tiny import tiny_sizes
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.budgets import Budgets
+from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.pubsub.backlog import (
     MESSAGE_OVERHEAD,
     NO_POSITION,

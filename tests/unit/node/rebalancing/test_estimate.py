@@ -13,7 +13,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import Set
 from cacheservice.node.rebalancing.estimate import STALL_MS, HandoffMeter, describe
 from cacheservice.ring import Ring, RingMember
-from tests.unit.node.cluster import NAMES, Cluster
+from tests.unit.node.nodes import NAMES, Cluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -11,7 +11,7 @@ import pytest
 from cacheservice.node.operations import Get, GetOutcome, GetResult, Set
 from cacheservice.ring import Ring, RingMember
 from cacheservice.tools.loadgen.zipf import zipf
-from tests.unit.node.cluster import Cluster
+from tests.unit.node.nodes import Cluster
 
 NAMES = ("n1", "n2", "n3")
 MAX_BYTES = 2 << 20

@@ -7,13 +7,13 @@ from random import Random
 
 import pytest
 
+from cacheservice.node.batches.entry_block import EntryBlock
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import Delete, Set
 from cacheservice.node.rebalancing.handoff import HOT_QUARTERS, QUARTERS
 from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES
-from cacheservice.node.shard.entry_block import EntryBlock
 from cacheservice.ring import Ring, RingMember
-from tests.unit.node.cluster import NAMES, Cluster
+from tests.unit.node.nodes import NAMES, Cluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -103,7 +103,7 @@ async def test_whole_entries_move_without_a_change_for_each(monkeypatch: pytest.
     monkeypatch.setattr(
         cluster.nodes["n1"].handoff._transfer._transport, "_record", lambda *sent: blocks.append(sent[2])
     )
-    monkeypatch.delattr("cacheservice.node.shard.entry_block.Change")
+    monkeypatch.delattr("cacheservice.node.batches.entry_block.Change")
     cluster.add("n2")
     await check_placement(cluster)
     assert sum(len(each) for each in blocks if isinstance(each, EntryBlock)) == len(owned(cluster, "n2"))

@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Set
 from cacheservice.node.rebalancing.spare_replicas import (
     BYTES_PER_ENTRY,
@@ -15,7 +16,6 @@ from cacheservice.node.rebalancing.spare_replicas import (
     SpareReplicas,
 )
 from cacheservice.node.shard import writing
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import PartitionedStore, Store
 from cacheservice.store.segment import MAX_ENTRIES

@@ -15,7 +15,7 @@ from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, MESSAGE_WEIGHT, b
 from cacheservice.node.shard import writing
 from cacheservice.store import Entry
 from cacheservice.util.steps import KEYS_PER_STEP
-from tests.unit.node.cluster import RING, TIMEOUT_MS, Cluster
+from tests.unit.node.nodes import RING, TIMEOUT_MS, Cluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -11,7 +11,7 @@ from cacheservice.node.operations import Touch
 from cacheservice.node.outbox_records import REMOVAL, VALUE, OutboxRecord
 from cacheservice.node.regions.messages import Action, Request
 from cacheservice.node.regions.regions import regions_of
-from tests.unit.node.cluster import Cluster
+from tests.unit.node.nodes import Cluster
 from tests.unit.node.regions.world import World
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

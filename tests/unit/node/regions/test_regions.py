@@ -10,6 +10,7 @@ import pytest
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.cluster.configuration import Message, Recovered, Status, Step
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import (
     Delete,
     Increment,
@@ -22,9 +23,8 @@ from cacheservice.node.regions import regions as wiring
 from cacheservice.node.regions.messages import Action, Request
 from cacheservice.node.regions.outbox.outbox import PENDING
 from cacheservice.node.regions.regions import regions_of
-from cacheservice.node.shard.keyspace import Keyspace
-from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
+from cacheservice.node.transactions.keyspace import Keyspace
 from tests.simulation.transport import DirectTransport
 from tests.simulation.workload import transaction
 from tests.unit.node.regions.world import INVALIDATE, World

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import TO_LOAD, Delete, Set
-from cacheservice.node.shard.namespaces import Namespaces
-from cacheservice.node.shard.tombstones import RangeKind
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.unit.node.regions.world import NAMESPACES, World
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

@@ -8,14 +8,14 @@ from typing import Self
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import TO_LOAD, Operation, Result, Set
 from cacheservice.node.regions.messages import PeerStatus, RegionsConfig, Request, Response
 from cacheservice.node.regions.modes import RegionMode, with_mode
 from cacheservice.node.regions.regions import regions_of
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.server.codecs import regions as codec
 from cacheservice.server.codecs.decode import Bounds
-from tests.unit.node.cluster import Cluster
+from tests.unit.node.nodes import Cluster
 
 COPY = with_mode(NamespacePolicy(), RegionMode.COPY)
 INVALIDATE = with_mode(NamespacePolicy(), RegionMode.INVALIDATE)

@@ -8,6 +8,7 @@ import pytest
 
 from cacheservice.clock import MAX_FOLLOWED_MS
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotOnDisk
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
     Delete,
     Get,
@@ -19,10 +20,9 @@ from cacheservice.node.operations import (
     Set,
     Touch,
 )
-from cacheservice.node.shard.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.ring import Ring, RingMember
-from tests.unit.node.cluster import TIMEOUT_MS, Cluster, key_owned_by, keys_owned_by, outsider
+from tests.unit.node.nodes import TIMEOUT_MS, Cluster, key_owned_by, keys_owned_by, outsider
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

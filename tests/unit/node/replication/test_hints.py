@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from cacheservice.node.budgets import Budgets
+from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.rebalancing.hints import HINT_BYTES, Hints, hint_budget
 from cacheservice.store import Store
 from cacheservice.store.account import MemoryAccount

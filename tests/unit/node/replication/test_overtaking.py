@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.node.operations import Set, SetResult, bytes_in
 from cacheservice.node.shard import merging, writing
-from tests.unit.node.cluster import Cluster, keys_owned_by
+from tests.unit.node.nodes import Cluster, keys_owned_by
 
 KEY, OTHER = keys_owned_by("n2", "n3")[:2]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cacheservice.node.shard.events import ChangeEvent
-from tests.unit.node.cluster import Cluster, key_owned_by
+from tests.unit.node.nodes import Cluster, key_owned_by
 
 
 @pytest.mark.parametrize("is_dead", [False, True], ids=["hints", "comparison"])

@@ -9,7 +9,7 @@ import pytest
 from cacheservice.node.operations import Delete, Set
 from cacheservice.node.rebalancing.hints import HINT_BYTES
 from cacheservice.node.rebalancing.plan import MAX_BATCH_BYTES
-from tests.unit.node.cluster import Cluster, keys_owned_by
+from tests.unit.node.nodes import Cluster, keys_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -93,7 +93,7 @@ async def test_the_later_write_wins_after_a_partition(
 async def test_no_replaced_value_returns_if_the_losing_half_wrote_too_many_keys(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cacheservice.node.cluster.flushes.MERGE_FLUSH_MS", 1_000)
+    monkeypatch.setattr("cacheservice.node.succession.flushes.MERGE_FLUSH_MS", 1_000)
     cluster.nodes["n2"].shard.budgets.by_resource["writes without a majority"].limit = 0
     await partition(cluster)
     await change_all_but_the_last(cluster, "n2")

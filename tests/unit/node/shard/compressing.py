@@ -6,10 +6,10 @@ import json
 from random import Random
 
 from cacheservice.clock import ManualClock
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Set
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.compression import Compression, TrainingRunner, train_inline
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Dictionary, Store, is_compressed
 from cacheservice.store.curve import FIRST_RATE

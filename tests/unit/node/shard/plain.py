@@ -5,9 +5,9 @@ from __future__ import annotations
 from random import Random
 
 from cacheservice.clock import ManualClock
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Get, GetOutcome, Operation, Set, SetResult, Success
 from cacheservice.node.shard import reading, writing
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store
 

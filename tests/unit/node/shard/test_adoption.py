@@ -8,10 +8,10 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.compression import MAX_NAMESPACES, TrainingJob
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.persistence.snapshot import capture
 from cacheservice.store import Dictionary
 from cacheservice.store.compressed import MAX_DICTIONARIES

@@ -9,9 +9,9 @@ import pytest
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.collections.stored import NO_IDS
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Increment, Set, Touch
 from cacheservice.node.shard import merging
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.server.codecs import collections as codec
 from cacheservice.server.config import Settings
 from cacheservice.server.from_settings import namespaces_of

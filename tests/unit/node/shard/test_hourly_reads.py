@@ -11,9 +11,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cacheservice.clock import ManualClock
 from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard import reading, writing
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.hourly_reads import HOUR_MS, HOURS, KEPT, KEPT_BYTES, HourlyReads
 from cacheservice.store import Store

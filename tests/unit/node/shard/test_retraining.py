@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Delete, Get, Set
 from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.compression import (
@@ -15,7 +16,6 @@ from cacheservice.node.shard.compression import (
     MIN_SWEEP_PAUSE,
     TrainingJob,
 )
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
 from cacheservice.store import Dictionary, train
 from cacheservice.store.compressed import MAX_DICTIONARIES
 from tests.unit.node.shard.compressing import Fixture, after_training, dictionary_of, record

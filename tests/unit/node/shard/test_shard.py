@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import CounterOverflow, EntryTooLarge, NotACounter
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
     Change,
     Delete,
@@ -24,13 +25,12 @@ from cacheservice.node.operations import (
     TouchResult,
 )
 from cacheservice.node.shard import merging, reading, writing
-from cacheservice.node.shard.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.shard.tombstones import (
+from cacheservice.node.tombstones.tombstones import (
     TOMBSTONE_MS,
     RangeKind,
     RangeTombstone,
 )
-from cacheservice.node.shard.version_table import EXPIRATIONS_PER_STEP, ROW_BYTES
+from cacheservice.node.tombstones.version_table import EXPIRATIONS_PER_STEP, ROW_BYTES
 from cacheservice.store import Entry, Packed, unpack
 from tests.unit.node.shard.plain import Fixture
 from tests.unit.store.entries import entry_with

@@ -19,9 +19,9 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import Overloaded, PermissionDenied, ResourceExhausted, Unauthenticated
 from cacheservice.limits import MAX_BATCH
 from cacheservice.membership import State
-from cacheservice.node.cluster import flushes
 from cacheservice.node.export import exporter
 from cacheservice.node.shard import events as events_module
+from cacheservice.node.succession import flushes
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.channel import node_connector
 from cacheservice.rpc.http2.calls import CallFailed

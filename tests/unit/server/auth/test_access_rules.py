@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 from grpc import StatusCode
 
+from cacheservice.node.batches.columns import Reads
 from cacheservice.node.operations import Delete
-from cacheservice.node.shard.columns import Reads
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile, Rules
 from cacheservice.server.codecs import columns

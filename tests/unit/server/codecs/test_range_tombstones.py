@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.shard.tombstones import FLUSHED_KINDS, RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import FLUSHED_KINDS, RangeKind, RangeTombstone
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs.peer import range_tombstone_from_proto, range_tombstone_to_proto
 

@@ -27,20 +27,20 @@ from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import FailedPrecondition, InvalidArgument
 from cacheservice.membership import OLDEST_PROTOCOL, Member
 from cacheservice.node import operations as ops
+from cacheservice.node.batches.columns import Reads
 from cacheservice.node.cluster.configuration import Status
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.export import exporter
 from cacheservice.node.export.columns import COLUMNS, PageWriter
 from cacheservice.node.export.index import bound_at
 from cacheservice.node.export.pieces import Within
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.outbox_records import TAG, VALUE, OutboxRecord
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition, TopicPattern
 from cacheservice.node.pubsub.transport import Interest
 from cacheservice.node.regions.messages import Action, Cursor, Fingerprint, Request, Response
 from cacheservice.node.shard import reading, writing
-from cacheservice.node.shard.columns import Reads
 from cacheservice.node.shard.completions import pack_result, unpack_result
-from cacheservice.node.shard.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.keys import entry_in, payload_of

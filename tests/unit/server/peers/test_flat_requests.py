@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import InvalidArgument, NotACounter, NotReady
+from cacheservice.node.batches.columns import Reads
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import (
     Change,
@@ -25,7 +26,6 @@ from cacheservice.node.operations import (
     SetResult,
     Touch,
 )
-from cacheservice.node.shard.columns import Reads
 from cacheservice.peer.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.rpc.deadlines import clock_ms
 from cacheservice.server.app import NodeServer

@@ -1,0 +1,1 @@
+"""The protocol by which nodes agree on each term: heartbeats, proposals and votes."""

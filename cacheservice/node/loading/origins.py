@@ -1,0 +1,374 @@
+"""This node's permits of each origin, and the callers that wait for one. Times are in seconds.
+
+With other members, it borrows them (permits.py). Alone, or while the lender is silent, it has a fixed share
+of the limit, under the rule in cacheservice/origin.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import takewhile
+from math import ceil, inf
+from typing import Final
+
+from cacheservice.node.loading.concurrency import Concurrency
+from cacheservice.node.loading.permits import Borrower, Demand, Loan, Report
+from cacheservice.node.loading.waiting_nodes import WaitingNodes
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
+from cacheservice.origin import GONE_SECONDS, MAX_TRACKED, STANDING_SECONDS, Origin, Place, share_of
+from cacheservice.ring import Ring, colocated_in
+
+REPORTED_SECONDS: Final = 60
+"""Time for which `status` reports a standing queue, or loads that have piled up."""
+WAKING_SECONDS: Final = 0.05
+"""Time for which a permit is kept for a caller that has been woken. It may have left."""
+
+
+def _nothing() -> None:
+    pass
+
+
+class NodeOrigin:
+    """An origin as a primary sees it.
+
+    A place is named by the token of its lease, and outlasts the lease if the key is written.
+    """
+
+    def __init__(self, policy: NamespacePolicy, waiting_nodes: WaitingNodes) -> None:
+        self.stated_limit = policy.max_concurrent_loads
+        """For all nodes together; 0 for none."""
+        self.rule = Origin(share_of(self.stated_limit, 1))
+        self.namespaces: list[str] = []
+        """Those with settings of their own; "" stands for all others."""
+        self.concurrency = Concurrency()
+        self.is_lender_silent = False
+        """Whether the lender has not answered the last report."""
+        self.on_change: Callable[[], None] = _nothing
+        """Is called when `next_report` may have become earlier."""
+        self._weights: dict[str, int] = {}
+        self._fixed_share = self.rule.share
+        self._borrower: Borrower | None = None
+        self._is_full = False
+        """Whether the lender has no permit, and will send the next that is due to this node."""
+        self._asks_again_at = -inf
+        self._asked: dict[int | str, int] = {}
+        """The loads whose reads wait for the lender, by query or else by key; and how many reads do."""
+        self._wish = False
+        """Whether a permit was lacking for a caller that has not waited, such as one that would refresh."""
+        self._waiting_nodes = waiting_nodes
+        self._sleepers: dict[int, float] = {}
+        """By its hash, each key whose callers wait for a permit, and when one has last asked."""
+        self._woken: dict[int, float] = {}
+        """Likewise the keys whose callers have been told of a permit, and when."""
+        self._queries: dict[int, bytes] = {}
+        """By the id of a query for several keys, the name of its place."""
+        self._admitted: dict[int, None] = {}
+        """The latest queries that have got a permit, here or elsewhere. Their other keys need none."""
+        self._held_query = 0
+        self._held_key = ""
+        """The key under which that query is in the queue."""
+        self._held_query_stands = False
+        self._tokenless: dict[bytes, float] = {}
+        self._stood_at = -inf
+        self._piled_up_at = -inf
+        self._inspected_at = -inf
+
+    # Admitting
+
+    def admits(self, query: int, now: float) -> bool:
+        """Whether a key may be loaded. `query` is the id that the keys of one query share, or 0."""
+        if self.has_admitted(query) or self.spare(now) > 0:
+            return True
+        return (self._borrower is None or self.is_lender_silent) and self.rule.admits(now)
+
+    def has_admitted(self, query: int) -> bool:
+        return query in self._admitted
+
+    def _admit(self, query: int) -> None:
+        self._admitted[query] = None
+        if len(self._admitted) > MAX_TRACKED:
+            del self._admitted[next(iter(self._admitted))]
+
+    def limit(self) -> float:
+        """Returns the most permits that this node can have."""
+        return (
+            self.rule.share if self._borrower is None or self.is_lender_silent else float(self.stated_limit)
+        )
+
+    def spare(self, now: float) -> int:
+        """Returns the number of borrowed permits that no load has."""
+        return 0 if self._borrower is None else self._borrower.spare(self.rule.running(now))
+
+    def has_spare_place(self, now: float) -> bool:
+        """Whether a verification may run. If only a block of permits is lacking, asks for one."""
+        if self._borrower is not None and not (
+            self.is_lender_silent or (self._borrower.is_block and self.spare(now))
+        ):
+            self._make_wish()
+            return False
+        return self.admits(0, now) and 2 * self.rule.running(now) < self.limit()
+
+    def hold_back(self, key: str, query: int, is_new: bool, now: float) -> bool:
+        """Like `Origin.hold_back`. A query is one caller."""
+        self._make_wish()
+        if not query or query != self._held_query or key == self._held_key:
+            self._held_key = key
+            self._held_query, self._held_query_stands = query, self.rule.hold_back(key, is_new, now)
+            if self._held_query_stands:
+                self._stood_at = now
+        return self._held_query_stands
+
+    def begin(self, key: str, token: bytes, query: int, now: float, overdue_seconds: float) -> Place | None:
+        """Gives an admitted load its place. Returns None if its query has one."""
+        if self.has_admitted(query):
+            return None
+        if query:
+            self._admit(query)
+        place = self.rule.begin(token, key, now, overdue_seconds)
+        if self._borrower is not None:
+            self._borrower.take()
+            if query:
+                if len(self._queries) > 2 * len(self.rule.places):
+                    self._running_queries()
+                self._queries[query] = token
+            self._changed()
+        self.concurrency.began(len(self.rule.places), now)
+        self._inspect(now)
+        return place
+
+    def end(self, token: bytes, now: float, seconds: float, has_returned: bool, is_slow: bool) -> None:
+        self.free(token, now)
+        if has_returned or not is_slow:
+            self.concurrency.ended(seconds)
+        if has_returned and not is_slow:
+            self._free_overtaken(now - seconds, now)
+
+    def free(self, token: bytes, now: float) -> None:
+        """Frees a load's place, if it has one, for a waiting caller here or on another node."""
+        if token in self.rule.places:
+            self.rule.free(token, now)
+            if self._borrower is not None:
+                running = self.rule.running(now)
+                self._borrower.put_back(running, self._waiting())
+                self._is_full = self._is_full and self._borrower.spare(running) > 0
+            self._wake(now)
+            self._changed()
+
+    def expect_write(self, token: bytes, by: float) -> None:
+        """Notes a load without a token. Often no write follows a Redis client's miss, and nobody says so.
+
+        If a load that begins later than `by` is quick, the origin is not what keeps it, and it is given up.
+        """
+        if len(self._tokenless) > 2 * len(self.rule.places):
+            self._tokenless = {name: at for name, at in self._tokenless.items() if name in self.rule.places}
+        self._tokenless[token] = by
+
+    def _free_overtaken(self, began: float, now: float) -> None:
+        for token in list(takewhile(lambda name: self._tokenless[name] <= began, self._tokenless)):
+            del self._tokenless[token]
+            self.free(token, now)
+
+    # Waiting
+
+    def sleep(self, name: int, now: float) -> None:
+        """Notes that callers of the key with this hash wait. A permit wakes the last, which has most time."""
+        self.stop_sleeping(name)
+        self._sleepers[name] = now
+        if len(self._sleepers) > MAX_TRACKED:
+            del self._sleepers[next(iter(self._sleepers))]
+        self._changed()
+
+    def stop_sleeping(self, name: int) -> None:
+        self._sleepers.pop(name, None)
+        self._woken.pop(name, None)
+
+    def _wake(self, now: float) -> None:
+        """Wakes as many sleepers as there are permits for."""
+        for name in list(takewhile(lambda each: self._sleepers[each] + GONE_SECONDS <= now, self._sleepers)):
+            del self._sleepers[name]
+        for name in list(takewhile(lambda each: self._woken[each] + WAKING_SECONDS <= now, self._woken)):
+            del self._woken[name]
+        free = self.spare(now)
+        if self._sleepers and (self._borrower is None or self.is_lender_silent) and self.rule.admits(now):
+            free = max(free, ceil(self.rule.share) - self.rule.running(now))
+        while self._sleepers and len(self._woken) < free:
+            name = self._sleepers.popitem()[0]
+            if self._waiting_nodes.wake(name):
+                self._woken[name] = now
+
+    # Borrowing
+
+    def may_borrow(self, now: float) -> bool:
+        """Whether a read that lacks a permit should wait for the lender's answer."""
+        is_full = self._is_full and now < self._asks_again_at
+        return self._borrower is not None and not (self.is_lender_silent or is_full)
+
+    def ask(self, loads: Iterable[int | str], reads: int) -> None:
+        """Notes reads that wait for the permits of these queries or keys; with -1, one that has stopped."""
+        for name in loads:
+            if count := self._asked.pop(name, 0) + reads:
+                self._asked[name] = count
+        self.on_change()
+
+    def next_report(self, now: float) -> float:
+        """Returns when to report to the lender, or to call this again; inf if only a change matters.
+
+        Also wakes the callers whose turn has come because a permit has lapsed.
+        """
+        self._wake(now)
+        borrower, demand = self._borrower, self._demand(now)
+        due = self.rule.next_end if self._watches_ends() else inf
+        if self._woken:
+            due = min(due, next(iter(self._woken.values())) + WAKING_SECONDS)
+        if borrower is None:
+            return due
+        if self.is_lender_silent:
+            return min(due, self._asks_again_at)
+        if borrower.has_news(demand):
+            return now
+        return min(due, self._asks_again_at) if demand.waiting > self.spare(now) else due
+
+    def report(self, now: float) -> Report:
+        assert self._borrower is not None
+        self._wake(now)
+        report = self._borrower.report(self._demand(now))
+        self._wish = False
+        return report
+
+    def answered(self, loan: Loan | None, now: float, asks_again_at: float) -> None:
+        """Takes a loan, or None from a silent lender. What is still wanted is asked for again then."""
+        assert self._borrower is not None
+        self._set_silent(loan is None)
+        self._asks_again_at = asks_again_at
+        if loan is not None and self._borrower.accept(loan, self.rule.running(now)):
+            self._is_full = loan.is_full
+            for query in loan.counted_elsewhere:
+                self.rule.shorten(self._queries.pop(query, b""), now)
+                self._admit(query)
+        self._wake(now)
+        self.on_change()
+
+    def term_began(self, *, borrows: bool, is_unbroken: bool) -> None:
+        """After a break, the lender has given this node's permits to others."""
+        if not borrows:
+            self._borrower = None
+        elif self._borrower is None or not is_unbroken:
+            self._borrower = Borrower()
+        else:
+            self._borrower.term_began()
+        self._is_full, self._asks_again_at = False, -inf
+        self._set_silent(False)
+        self.on_change()
+
+    def set_weights(self, weights: dict[str, int], node_id: str) -> None:
+        self._weights = weights
+        self._fixed_share = self.fixed_share_of(node_id)
+        self._set_silent(self.is_lender_silent)
+
+    def fixed_share_of(self, node_id: str) -> float:
+        """Returns a node's fixed share: one place, and the others by weight, so that all add up to the limit.
+
+        A node without a weight has loads only in place of one that has.
+        """
+        weights, limit = self._weights, self.stated_limit
+        spare, total = limit - len(weights), sum(weights.values())
+        if spare < 0 or node_id not in weights:
+            return share_of(limit, max(1, len(weights)))
+        before = sum([weight for name, weight in weights.items() if name < node_id])
+        return float(1 + spare * (before + weights[node_id]) // total - spare * before // total)
+
+    def set_aside_for(self, node_id: str) -> float:
+        """Returns the permits that a lender leaves to a silent member."""
+        return self.fixed_share_of(node_id) if node_id in self._weights else 0.0
+
+    def _set_silent(self, is_silent: bool) -> None:
+        # A borrowed permit need not rest. The share then only says when the queue is long.
+        self.is_lender_silent, share = is_silent, self._fixed_share
+        self.rule.share = share if is_silent or self._borrower is None else max(1.0, share)
+
+    def _demand(self, now: float) -> Demand:
+        running = self.rule.running(now)
+        waiting = sorted(
+            [each for each in self._asked if isinstance(each, int) and each not in self._admitted]
+        )
+        return Demand(running, self._waiting(), self._running_queries(), tuple(waiting), len(self._woken))
+
+    def _waiting(self) -> int:
+        asked = len([each for each in self._asked if each not in self._admitted])
+        return max(asked + len(self._sleepers) + len(self._woken), int(self._wish))
+
+    def _make_wish(self) -> None:
+        if self._borrower is not None:
+            self._wish = True
+            self.on_change()
+
+    def _watches_ends(self) -> bool:
+        """Whether a permit that becomes free is to be passed on."""
+        return len(self._sleepers) > 0 or (self._borrower is not None and not self._borrower.is_block)
+
+    def _changed(self) -> None:
+        if self.is_lender_silent or self._woken or self._watches_ends():
+            self.on_change()
+
+    def _running_queries(self) -> tuple[int, ...]:
+        self._queries = {query: name for query, name in self._queries.items() if name in self.rule.places}
+        return tuple(self._queries)
+
+    # For operators
+
+    def is_at_limit(self, now: float) -> bool:
+        """Whether the queue for the stated limit has stood lately."""
+        return self.stated_limit > 0 and now < self._stood_at + REPORTED_SECONDS
+
+    def is_piling_up(self, now: float) -> bool:
+        """Whether there is no stated limit, and lately far more slow loads have run at a time than usual."""
+        self._inspect(now)
+        return now < self._piled_up_at + REPORTED_SECONDS
+
+    def _inspect(self, now: float) -> None:
+        if self.stated_limit or now < self._inspected_at + STANDING_SECONDS or not self.rule.running(now):
+            return
+        self._inspected_at = now
+        places = self.rule.places.values()
+        slow = [each for each in places if each.began + STANDING_SECONDS <= now]
+        if self.concurrency.is_unusual(len(slow)):
+            self._piled_up_at = now
+
+
+class Origins:
+    """The origins that the settings name. That of the top level is called ""."""
+
+    def __init__(self, namespaces: Namespaces, waiting_nodes: WaitingNodes) -> None:
+        self.by_name: dict[str, NodeOrigin] = {}
+        self._namespaces = namespaces
+        for namespace, policy in [("", namespaces.default), *namespaces.by_name.items()]:
+            origin = self.by_name.setdefault(policy.origin, NodeOrigin(policy, waiting_nodes))
+            origin.namespaces.append(namespace)
+        self.limited = {name: origin for name, origin in self.by_name.items() if origin.stated_limit}
+        self.borrows = False
+        """Whether this node borrows the permits of any origin."""
+
+    def of(self, key: str) -> NodeOrigin:
+        return self.by_name[self._namespaces.of(key).origin]
+
+    def where(self, holds: Callable[[NodeOrigin], bool]) -> frozenset[str]:
+        return frozenset([name for name, origin in self.by_name.items() if holds(origin)])
+
+    def ring_changed(self, ring: Ring, node_id: str, active: Iterable[str] = ()) -> None:
+        """Gives the primaries of each origin their fixed shares. `active` nodes may have left the ring."""
+        if ring.members:
+            for origin in self.limited.values():
+                origin.set_weights(_weights(origin.namespaces, ring, active), node_id)
+
+    def term_began(self, *, borrows: bool, is_unbroken: bool) -> None:
+        self.borrows = borrows and len(self.limited) > 0
+        for origin in self.limited.values():
+            origin.term_began(borrows=borrows, is_unbroken=is_unbroken)
+
+
+def _weights(namespaces: list[str], ring: Ring, active: Iterable[str]) -> dict[str, int]:
+    """Returns the primaries of these namespaces' keys, with their weights."""
+    prefixes = [f"{name}:" for name in namespaces]
+    if all(colocated_in(each, ring.colocated) for each in prefixes):
+        return {ring.owners(each, 1)[0]: 1 for each in prefixes}
+    return dict.fromkeys(active, 1) | {member.node_id: member.weight for member in ring.members}

@@ -1,0 +1,507 @@
+"""Routes requests: to this node's `Primary` if it owns all the keys, and otherwise to their owners.
+
+As in Dynamo (DeCandia et al., SOSP 2007), the node that receives a request coordinates it. The common cases
+need no asyncio task and are compiled. Retries and requests to several nodes run as tasks, in `Forwarder`.
+Lone operations that arrive together wait in the `Gatherer` for the end of the event loop's turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any
+
+from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed, WrongOwner
+from cacheservice.limits import BYTES_PER_TURN
+from cacheservice.node.batches.columns import Reads
+from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
+from cacheservice.node.cluster.replies import PendingReply, reply_to
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.deferred import Deferred, MaybeDeferred, T, then
+from cacheservice.node.operations import (
+    CollectionRead,
+    Get,
+    GetResult,
+    Operation,
+    ReadCollection,
+    Result,
+    Transaction,
+    ValueJoin,
+    Write,
+    is_postponed,
+    is_write,
+    keys_of,
+)
+from cacheservice.node.requests.forwarder import Forwarder
+from cacheservice.node.requests.gatherer import (
+    ALONE,
+    MAX_VALUE_BYTES,
+    OTHER_WRITE,
+    READ,
+    Call,
+    Gatherer,
+    Group,
+    kind_of,
+)
+from cacheservice.node.requests.primary import Primary
+from cacheservice.node.requests.routing import (
+    MAX_HOPS,
+    Router,
+    read_retry_windows,
+    result_from_peer,
+    set_retry_windows,
+    timed_bytes,
+)
+from cacheservice.node.requests.window_queue import Part, WindowQueue
+from cacheservice.node.shard import reading
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.tasks import Tasks, chain
+from cacheservice.telemetry.latency import OWNERS, REPLICAS
+
+
+class _Attempt:
+    """The first attempt to forward calls with `count` keys. `node_id` has `timeout_ms` to respond."""
+
+    def __init__(
+        self, node_id: str, calls: list[Call], count: int, sent_at: int, timeout_ms: int, is_read: bool
+    ) -> None:
+        self.node_id = node_id
+        self.is_read = is_read
+        self.calls = calls
+        self.count = count
+        self.sent_at = sent_at
+        self.timeout_ms = timeout_ms
+        self.failure: PeerUnreachable | None = None
+
+
+class Coordinator:
+    """Executes operations on whichever nodes own their keys, within about `timeout_ms` milliseconds.
+
+    An operation that fails gets an error as its result, and does not affect the rest of its batch.
+    """
+
+    def __init__(
+        self,
+        shard: Shard,
+        ownership: Ownership,
+        router: Router,
+        transport: Transport,
+        primary: Primary,
+        forwarder: Forwarder,
+    ) -> None:
+        self._shard = shard
+        self._ownership = ownership
+        self._router = router
+        self._transport = transport
+        self._primary = primary
+        self._forwarder = forwarder
+        self.tasks = Tasks()
+        self._window = primary.window
+        self._gatherer = Gatherer(self._begin_group)
+        self._attempts = 0
+        """Number of first attempts in flight."""
+        self._are_values_large = False
+        """Whether the latest forwarded reads were large. The transport then decides how many may meet."""
+        self._create_future: Callable[[], asyncio.Future[Any]] | None = None
+        primary.reroute = self._reroute
+        primary.enqueue = WindowQueue(shard, primary.window, router, self._resume, self.spawn).add
+
+    def execute(
+        self, operations: Sequence[Operation], timeout_ms: int, may_gather: bool = True
+    ) -> MaybeDeferred[list[Result]]:
+        """Executes a client's operations on their owners, and returns a result or an error for each.
+
+        If a collection read asks for the values that its members name (`ValueJoin`), reads those too.
+        """
+        attempt_ms, has_joins = 0, False
+        for each in operations:
+            if isinstance(each, Write):
+                attempt_ms = max(attempt_ms, each.timeout_ms)
+            elif isinstance(each, ReadCollection) and each.join is not None:
+                has_joins = True
+        term = self._router.term_of_attempt(timeout_ms, attempt_ms)
+        results = self.route(operations, timeout_ms, MAX_HOPS, term, may_gather)
+        return self._with_joins(operations, results, timeout_ms) if has_joins else results
+
+    def _with_joins(
+        self, operations: Sequence[Operation], results: MaybeDeferred[list[Result]], timeout_ms: int
+    ) -> MaybeDeferred[list[Result]]:
+        joins = [
+            (row, operation.join)
+            for row, operation in enumerate(operations)
+            if isinstance(operation, ReadCollection) and operation.join is not None
+        ]
+        in_loader = any(isinstance(each, ReadCollection) and each.in_loader for each in operations)
+        join = partial(self._join, joins, in_loader, self._router.new_budget(timeout_ms, MAX_HOPS))
+        return self.spawn(chain(results, join)) if isinstance(results, Deferred) else join(results)
+
+    def route(
+        self,
+        operations: Sequence[Operation],
+        timeout_ms: int,
+        hops_left: int = MAX_HOPS,
+        term: int = 0,
+        may_gather: bool = True,
+    ) -> MaybeDeferred[list[Result]]:
+        """Routes each operation to an owner of its key, and returns the results in order.
+
+        Operations on one key are applied in order, except for reads with `nearest`. A forwarded request
+        brings its own `hops_left`. `RequestBudget` describes `term`. Without `may_gather`, the work is done
+        in the caller's own context, as a trace needs it.
+        """
+        self._ownership.has_clients = True
+        budget = self._router.new_budget(timeout_ms, hops_left, term)
+        read_retry_windows(operations, budget.deadline)
+        gatherer = self._gatherer
+        has_company = gatherer.expects_calls or self._attempts > 0 or self._primary.is_committing()
+        if has_company and may_gather and len(operations) == 1:
+            call = self._gather(budget, operations)
+            if call is not None:
+                return call
+        keys = keys_of(operations)
+        if gatherer.expects_calls:
+            if any(isinstance(each, Transaction) and each.undeclared_keys is not None for each in operations):
+                gatherer.flush()
+            gatherer.flush_keys(keys)
+        return self._route_now(budget, operations, keys)
+
+    def _route_now(
+        self, budget: RequestBudget, operations: Sequence[Operation], keys: list[str]
+    ) -> MaybeDeferred[list[Result]]:
+        if self._ownership.has_new_holders_since(budget.term):
+            return self.spawn(self._forwarder.execute_within(budget, operations))
+        if self._ownership.may_serve(keys) or (
+            _are_plain_reads(operations) and self._ownership.may_read_locally(keys)
+        ):
+            if not (
+                self._shard.leases.origins.borrows and reading.loads_without_permits(self._shard, operations)
+            ):
+                results = self._primary.apply(budget, operations)
+                if not is_postponed(results):
+                    return results
+            return self.spawn(self._forwarder.execute_within(budget, operations))
+        if self._ownership.is_suspended():
+            self._ownership.hold_reads(keys_of([each for each in operations if not isinstance(each, Get)]))
+        node_id: str | None = None
+        if budget.hops_left == MAX_HOPS:
+            if len(operations) == 1:
+                node_id = self._router.next_node(budget, operations[0], NOWHERE)
+            elif all(kind_of(each) not in (ALONE, READ) for each in operations):
+                node_id = self._router.other_primary(keys)
+        if not node_id or node_id == self._router.node_id:
+            return self.spawn(self._forwarder.execute_within(budget, operations))
+        call = self._new_call(budget, operations, OWNERS)
+        self._forward([call], operations, node_id, budget)
+        return call
+
+    def _new_call(self, budget: RequestBudget, operations: Sequence[Operation], reason: int) -> Call:
+        if self._create_future is None:  # Before Python 3.12, finding the loop takes a system call.
+            self._create_future = asyncio.get_running_loop().create_future
+        return Call(budget, operations, reason, self._create_future())
+
+    def _gather(self, budget: RequestBudget, operations: Sequence[Operation]) -> Call | None:
+        """Holds a lone operation for others to join, unless it need not wait, or may be slow."""
+        ownership, shard, operation = self._ownership, self._shard, operations[0]
+        kind, key = kind_of(operation), operation.key
+        if kind == ALONE or (kind == READ and self._are_values_large):
+            return None
+        if ownership.is_strict(key) or (shard.disk.has_journal and shard.namespaces.awaits_disk(key)):
+            return None
+        holders = ownership.holders(key)
+        if holders.primary != self._router.node_id:
+            if budget.hops_left < MAX_HOPS or not self._router.may_retry(operation):
+                return None
+            call = self._new_call(budget, operations, OWNERS)
+            self._gatherer.add(call, holders.primary, READ if kind == READ else OTHER_WRITE, ownership.term)
+            return call
+        if kind == READ or not holders.replicas or self._window.waiting or key in shard.unconfirmed.by_key:
+            return None
+        call = self._new_call(budget, operations, REPLICAS)
+        self._gatherer.add(call, holders, kind, ownership.term)
+        return call
+
+    def _begin_group(self, group: Group) -> None:
+        """Commits or forwards gathered calls together. If their way is not clear, each finds its own."""
+        ownership, budget, calls = self._ownership, group.budget, group.calls
+        operations = [call.operations[0] for call in calls]
+        if (
+            group.term == ownership.term
+            and ownership.is_serving()
+            and not ownership.has_new_holders_since(budget.term)
+            and budget.clock.now_ms() < budget.deadline
+        ):
+            if isinstance(group.target, str):
+                if node_id := self._router.other_primary([operations[0].key]):
+                    self._forward(calls, operations, node_id, budget)
+                    return
+            elif ownership.is_stable or ownership.may_serve(keys_of(operations)):
+                results = self._primary.apply(budget, operations)
+                if isinstance(results, Deferred):
+                    results.future.add_done_callback(partial(_share_out, calls, results))
+                else:
+                    _share_out(calls, results)
+                return
+        for call in calls:
+            call.follow(self._route_now(call.budget, call.operations, keys_of(call.operations)))
+
+    def get_value(self, key: str, timeout_ms: int, nearest: bool, lease: int) -> bytes | MaybeDeferred[Reads]:
+        """Reads one key like `get_many` with `values_only`. A plain hit on this node is just the value."""
+        ownership, keys = self._ownership, [key]
+        ownership.has_clients = True
+        self._gatherer.flush_keys(keys)
+        if self._window.waiting and self._window.is_behind(keys, False):
+            return self.get_many(keys, timeout_ms, values_only=True, nearest=nearest, lease=lease)
+        if not ownership.may_read_locally(keys, lease) or (lease and not self._may_lease(keys, lease)):
+            if not (nearest or lease):
+                return self._read_from_primaries(keys, timeout_ms, True)
+            return self.get_many(
+                keys,
+                timeout_ms,
+                values_only=True,
+                nearest=nearest,
+                lease=lease,
+            )
+        return reading.get_value(self._shard, key, lease)
+
+    def get_many(
+        self,
+        keys: list[str],
+        timeout_ms: int,
+        *,
+        values_only: bool = False,
+        nearest: bool = False,
+        lease: int = 0,
+        wait_ms: int = 0,
+        in_loader: bool = False,
+    ) -> MaybeDeferred[Reads]:
+        """Reads the keys like `Get` operations, but returns columns instead of an object per key.
+
+        `values_only` omits versions and times to live. `nearest` lets a replica respond. With `lease`, a miss
+        asks for the lease, and waits up to `wait_ms` while another caller holds it.
+        `in_loader` is that of `Get`.
+        """
+        self._ownership.has_clients = True
+        self._gatherer.flush_keys(keys)
+        if self._window.waiting and not wait_ms and self._window.is_behind(keys, False):
+            behind = [Get(key, nearest=nearest, lease=lease, in_loader=in_loader) for key in keys]
+            return then(
+                self.route(behind, timeout_ms, may_gather=False), partial(Reads.of, values_only=values_only)
+            )
+        may_sweep = in_loader and bool(self._shard.range_tombstones.ramps)
+        if not (may_sweep or (lease and (wait_ms or not self._may_lease(keys, lease)))):
+            reads = self._primary.get_many(keys, values_only=values_only, lease=lease)
+            if reads is not None:
+                return reads
+        if not (nearest or lease or in_loader):
+            return self._read_from_primaries(keys, timeout_ms, values_only)
+        if (
+            nearest
+            and not in_loader
+            and self._router.can_read_locally(keys)
+            and (not lease or (values_only and reading.are_far_from_loads(self._shard, keys, lease)))
+        ):
+            reads = reading.get_many(self._shard, keys, values_only=values_only)
+            if not values_only:
+                reads.from_replica = self._ownership.from_replica(self._router.node_id, keys)
+            return reads
+        operations = [Get(key, nearest=nearest, lease=lease, in_loader=in_loader) for key in keys]
+        return self.spawn(
+            self._forwarder.get_each(operations, timeout_ms, values_only=values_only, wait_ms=wait_ms)
+        )
+
+    def _may_lease(self, keys: list[str], lease: int) -> bool:
+        """Whether this node, as the keys' primary, could grant their leases without waiting."""
+        return self._ownership.refusal() is None and not reading.must_borrow(self._shard, keys, lease)
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
+        """Runs a request as a task, which stays in `tasks` until it ends."""
+        task = asyncio.create_task(work)
+        self.tasks.keep(task)
+        return Deferred(task)
+
+    def _resume(self, budget: RequestBudget, operations: Sequence[Operation]) -> Part:
+        """Begins operations that have waited for room. Their keys may have moved meanwhile."""
+        ownership = self._ownership
+        if not ownership.has_new_holders_since(budget.term) and ownership.may_serve(keys_of(operations)):
+            count, results = self._primary.apply_part(budget, operations)
+            if not is_postponed(results):
+                return count, results
+        return len(operations), self.spawn(self._forwarder.execute_within(budget, operations))
+
+    def _reroute(self, budget: RequestBudget, operations: list[Operation]) -> asyncio.Future[list[Result]]:
+        return self.spawn(self._forwarder.execute_within(budget, operations)).future
+
+    def _forward(
+        self, calls: list[Call], operations: Sequence[Operation], node_id: str, budget: RequestBudget
+    ) -> None:
+        """Sends the calls' operations to their owner, without a task. `Forwarder` retries them."""
+        size, may_retry, now = timed_bytes(operations), False, budget.clock.now_ms()
+        is_read = True
+        for each in operations:
+            is_read = is_read and not is_write(each)
+            may_retry = may_retry or self._router.may_retry(each)
+        limit_ms = self._router.attempt_timeout_ms(node_id, budget.deadline - now, size, may_retry)
+        set_retry_windows(operations, now + limit_ms)
+        sent = self._transport.forward(
+            node_id, operations, hops_left=MAX_HOPS - 1, timeout_ms=limit_ms, term=budget.term
+        )
+        self._attempts += 1
+        attempt = _Attempt(node_id, calls, len(operations), now, limit_ms, is_read)
+        reply_to(sent).when_done(partial(self._on_results, attempt))
+
+    def _on_results(self, attempt: _Attempt, reply: PendingReply[list[Result]]) -> None:
+        results = self._end_attempt(attempt, reply)
+        if results is not None or attempt.failure is not None:
+            self._deliver(attempt, attempt.calls, results or [])
+
+    def _deliver(self, attempt: _Attempt, calls: list[Call], results: list[Result]) -> None:
+        """Gives each call its results; about BYTES_PER_TURN in a turn, since its reply copies them."""
+        row = size = reads = 0
+        for index, call in enumerate(calls):
+            if size >= BYTES_PER_TURN:
+                asyncio.get_running_loop().call_soon(self._deliver, attempt, calls[index:], results[row:])
+                break
+            own = results[row : row + len(call.operations)]
+            row += len(own)
+            if own and isinstance(read := own[0], GetResult):
+                size, reads = size + len(read.value), reads + 1
+            self._settle(attempt, call, own)
+        if reads:
+            self._are_values_large = size >= reads * MAX_VALUE_BYTES
+
+    def _settle(self, attempt: _Attempt, call: Call, sent: list[Result]) -> None:
+        """Ends a call with the peer's results, after routing again what has failed, in its own time."""
+        budget, failure, operations = call.budget, attempt.failure, call.operations
+        results: list[Result | None] = []
+        unreachable, is_complete = NOWHERE, True
+        for row in range(len(operations)):
+            result: Result | None
+            if failure is None:
+                result = result_from_peer(budget, operations[row], sent[row], attempt.sent_at)
+            else:
+                result = self._router.result_after_failure(budget, operations[row], failure, attempt.sent_at)
+            if result is None:
+                unreachable = frozenset((attempt.node_id,))
+            elif not isinstance(result, GetResult) and isinstance(result, CacheServiceError):
+                lacked_room = isinstance(result, (AnswerTooLarge, Postponed))
+                if lacked_room:
+                    self._router.record_busy(attempt.node_id)
+                if lacked_room or isinstance(result, WrongOwner):
+                    result = None
+                else:
+                    result = self._router.final_result(budget, operations[row], result.copy())
+            is_complete = is_complete and result is not None
+            results.append(result)
+        if is_complete:
+            call.finish(results)
+        elif call.is_wanted():
+            again = [operations[row] for row, each in enumerate(results) if each is None]
+            retry: MaybeDeferred[list[Result]] = self.spawn(
+                self._forwarder.execute_within(budget, again, unreachable)
+            )
+            call.follow(then(retry, partial(_fill_gaps, results)))
+
+    def _read_from_primaries(self, keys: list[str], timeout_ms: int, values_only: bool) -> Deferred[Reads]:
+        """Calls `Forwarder.get_many`, except that the first attempt for one node's values needs no task."""
+        node_id = self._router.other_primary(keys) if values_only else ""
+        if not node_id:
+            return self.spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
+        limit_ms = self._router.attempt_timeout_ms(node_id, timeout_ms, 0, True)
+        call = self._new_call(self._router.new_budget(timeout_ms, MAX_HOPS), (), OWNERS)
+        attempt = _Attempt(node_id, [call], len(keys), call.budget.deadline - timeout_ms, limit_ms, True)
+        sent = self._transport.read(node_id, keys, values_only=True, timeout_ms=limit_ms)
+        self._attempts += 1
+        reply_to(sent).when_done(partial(self._on_read, attempt, keys))
+        return call
+
+    def _on_read(self, attempt: _Attempt, keys: list[str], reply: PendingReply[Reads | None]) -> None:
+        reads, call = self._end_attempt(attempt, reply), attempt.calls[0]
+        if reads is not None and not reads.errors:
+            call.finish(reads.fit(self._shard.max_response_bytes))
+        elif call.is_wanted():
+            call.follow(
+                self.spawn(self._forwarder.finish_read(attempt.node_id, keys, reads, call.budget.deadline))
+            )
+
+    def _end_attempt(self, attempt: _Attempt, reply: PendingReply[T]) -> T | None:
+        """Records how a forwarded attempt has ended, and returns the peer's response, or None.
+
+        With None, either `attempt.failure` is set, or the calls are cancelled or have the exception.
+        """
+        self._attempts -= 1
+        try:
+            response = reply.result()
+        except PeerUnreachable as failure:
+            failure.__traceback__ = None  # A reference cycle through `reply` would keep the value in memory.
+            attempt.failure = failure
+            self._router.record_failure(failure, attempt.count, attempt.is_read, attempt.timeout_ms)
+            for call in attempt.calls:
+                call.budget.record_unanswered(failure, attempt.sent_at + attempt.timeout_ms)
+            return None
+        except (Exception, asyncio.CancelledError) as error:
+            for call in attempt.calls:
+                call.fail(error)
+            return None
+        self._router.record_answer(attempt.node_id, attempt.count, attempt.is_read)
+        return response
+
+    def _join(
+        self,
+        joins: Sequence[tuple[int, ValueJoin]],
+        in_loader: bool,
+        budget: RequestBudget,
+        results: list[Result],
+    ) -> MaybeDeferred[list[Result]]:
+        """Reads the keys that the results at the given positions name, and adds their values."""
+        keys: list[str] = []
+        targets = []
+        for row, join in joins:
+            result = results[row]
+            if isinstance(result, CollectionRead):
+                wanted = join.keys(result.response)
+                keys += wanted
+                targets.append((join, result, len(wanted)))
+        reads = self.get_many(
+            keys, max(1, budget.deadline - budget.clock.now_ms()), values_only=True, in_loader=in_loader
+        )
+        return then(reads, partial(_add_values, results, targets))
+
+
+def _add_values(
+    results: list[Result], targets: Sequence[tuple[ValueJoin, CollectionRead, int]], reads: Reads
+) -> list[Result]:
+    """Adds the values in `reads` to the collection results. A target is (join, result, number of keys)."""
+    start = 0
+    for join, result, count in targets:
+        end = start + count
+        result.values = values = reads.values[start:end]
+        if not all(values):
+            errors = {row - start: error for row, error in reads.errors.items() if start <= row < end}
+            join.mark_missing(result.response, reads.outcomes[start:end], errors)
+        start = end
+    return results
+
+
+def _share_out(calls: list[Call], commit: MaybeDeferred[list[Result]], _: object = None) -> None:
+    """Gives each call its result of a commit that has ended. An error is copied, since callers raise it."""
+    try:
+        results = commit.result() if isinstance(commit, Deferred) else commit
+    except (Exception, asyncio.CancelledError) as error:
+        for call in calls:
+            call.fail(error)
+        return
+    for row, call in enumerate(calls):
+        result = results[row]
+        call.finish([result.copy() if isinstance(result, CacheServiceError) else result])
+
+
+def _fill_gaps(results: list[Result | None], retried: list[Result]) -> list[Result]:
+    rest = iter(retried)
+    return [next(rest) if each is None else each for each in results]
+
+
+def _are_plain_reads(operations: Sequence[Operation]) -> bool:
+    """Whether all are reads that take no part in a load, and so may go on while the term changes."""
+    return all(isinstance(each, Get) and each.is_plain() for each in operations)

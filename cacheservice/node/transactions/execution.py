@@ -1,0 +1,292 @@
+"""Executes transactions on their primary: runs the function, and then stores all of its writes or none.
+
+The changes of a transaction share one version, and are replicated together (see unconfirmed.py). Each key
+gets a completion record, so a retry is executed only if no key may have seen an earlier attempt.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cacheservice.clock import Clock
+from cacheservice.errors import OutcomeUnknown, Postponed, ResourceExhausted
+from cacheservice.limits import MAX_BATCH
+from cacheservice.node.batches.response_size import ROW_BYTES, too_large
+from cacheservice.node.collections.edit import Edit, composed
+from cacheservice.node.collections.large import large_in
+from cacheservice.node.collections.stored import pack_collection, start_of, summary_start
+from cacheservice.node.operations import (
+    NO_BASE,
+    NOT_APPLIED,
+    UNRESOLVED,
+    Change,
+    Run,
+    Success,
+    Transaction,
+    TransactionResult,
+    result_bytes,
+)
+from cacheservice.node.shard import collections, large, merging, room
+from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
+from cacheservice.node.shard.observer import Deleter
+from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
+from cacheservice.node.transactions.keyspace import Item, Keyspace, transaction_too_large
+from cacheservice.node.transactions.open_keyspace import DropStale, OpenKeyspace
+from cacheservice.store import Packed, pack, value_start, version_of
+
+_GROUP_IS_FULL: Final = "earlier transactions on these keys wait for replicas"
+_NO_RESPONSE: Final = pack_result(TransactionResult([]))
+
+
+def execute(
+    shard: Shard,
+    clock: Clock,
+    operation: Transaction,
+    room: int,
+    run: Run | None = None,
+    drop_stale: DropStale | None = None,
+    max_keys: int = MAX_BATCH,
+) -> tuple[Success, list[Change]]:
+    """Returns the result and the changes to commit. If it raises, nothing has changed.
+
+    Raises AnswerTooLarge if the two exceed `room` bytes, but would fit into a message of their own.
+    So does a script that uses more than `max_keys`. `run` replaces `Transaction.run`.
+    """
+    keyspace: Keyspace
+    is_retry = operation.first_sent_at is not None
+    if operation.undeclared_keys is None:
+        keyspace = Keyspace(shard, clock, operation)
+    else:
+        opened = OpenKeyspace(shard, clock, operation, operation.undeclared_keys, drop_stale)
+        keyspace = opened
+        is_retry = (operation.request_id > 0 and opened.declare_recorded()) or is_retry
+    if len(operation.keys) > 1:
+        _check_keys(shard, operation, is_retry=is_retry)
+    if operation.request_id and (recorded := _recorded(shard, operation, keyspace.now)) is not None:
+        if result_bytes(operation, recorded) > room or len(operation.keys) > max_keys:
+            raise too_large()
+        return recorded, [merging.confirmation(shard, key) for key in operation.keys]
+    if len(operation.writes) > 1:
+        _check_group(shard, operation)
+    result = TransactionResult((run or operation.run)(keyspace))
+    undeclared = keyspace.pack_undeclared() if isinstance(keyspace, OpenKeyspace) else b""
+    if undeclared:
+        _check_undeclared(shard, operation, keyspace.now, max_keys)
+    size = result.size + len(undeclared)
+    size += sum([ROW_BYTES + len(key) + item.size for key, item in keyspace.staged.items()])
+    if size > room:
+        raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()
+    return result, _commit(shard, operation, keyspace, result, undeclared) if operation.writes else []
+
+
+def merge(shard: Shard, group: list[Change]) -> list[int]:
+    """Merges the changes of a group on a replica like `merging.merge_many`, but all or none.
+
+    In a namespace that evicts, an entry that does not fit counts as stored and then evicted. Large
+    collections must have their contents; see `resolved`.
+    """
+    if any(each.kind == UNRESOLVED for each in group):
+        return [NO_BASE if each.kind == UNRESOLVED else NOT_APPLIED for each in group]
+    if shard.has_noeviction and not _fits(shard, group):
+        return [min(shard.stored_version(each.key), each.version - 1) for each in group]
+    if shard.quota_ledgers and len(group) > 1:
+        with shard.quota_usage.transaction():
+            versions = merging.merge_many(shard, group)
+    else:
+        versions = merging.merge_many(shard, group)
+    shard.disk.keep_together([each.key for each in group])
+    return versions
+
+
+def resolved(shard: Shard, group: list[Change]) -> list[Change]:
+    """Applies `large.resolved` to a group's changes, so that a missing base shows before any is stored."""
+    # After RENAME, the base is another key's collection, perhaps as an earlier change of the group leaves it.
+    found = [large.stored(shard, each.key) for each in group]
+    known = {contents.revision: contents for contents in found if contents is not None}
+    changes: list[Change] = []
+    for change in group:
+        packed = change.head
+        if packed is not None and summary_start(packed):
+            changes.append(large.resolved(shard, change, list(known.values())))
+            if (contents := large_in(changes[-1].packed or b"")) is not None:
+                known[contents.revision] = contents
+        else:
+            changes.append(change)
+    return changes
+
+
+def _fits(shard: Shard, changes: list[Change]) -> bool:
+    entries = [
+        (each.key, each.packed)
+        for each in changes
+        if not (shard.part(each.key).evicts or shard.holds(each.key, each.version))
+    ]
+    try:
+        room.make_room(shard, {key: packed for key, packed in dict(entries).items() if packed is not None})
+    except ResourceExhausted:
+        return False
+    return True
+
+
+def _check_keys(shard: Shard, operation: Transaction, *, is_retry: bool) -> None:
+    """Raises unless all keys have the same holders: OutcomeUnknown for a retry, else InvalidArgument."""
+    others = operation.keys[1:]
+    if is_retry and shard.colocation.first_apart(operation.key, others) is not None:
+        raise OutcomeUnknown("the keys are no longer together, and an earlier attempt may have been executed")
+    shard.colocation.check_together(operation.key, others)
+    shard.namespaces.check_same_guarantee(operation.key, others)
+
+
+def _check_group(shard: Shard, operation: Transaction) -> None:
+    shard.unconfirmed.check_room()
+    if shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES):
+        raise Postponed(_GROUP_IS_FULL)
+
+
+def _check_undeclared(shard: Shard, operation: Transaction, now: int, max_keys: int) -> None:
+    """Repeats the checks that precede a run, now that all keys are known."""
+    if len(operation.keys) > max_keys:
+        raise too_large()
+    if operation.request_id:
+        _recorded(shard, operation, now)  # The first key has no record, so this raises if another has one.
+    if len(operation.writes) > 1:
+        _check_group(shard, operation)
+
+
+def _recorded(shard: Shard, operation: Transaction, now: int) -> Success | None:
+    """Returns the result of an earlier attempt, or None if this one may be executed."""
+    records = [shard.completions.recall(operation, key, False, now) for key in operation.keys]
+    results = [unpack_result(operation, record) for record in records if record is not None]
+    if 0 < len(results) < len(operation.keys):
+        raise OutcomeUnknown("another attempt of this transaction came first, and its result is lost")
+    return results[0] if results else None
+
+
+def _commit(
+    shard: Shard, operation: Transaction, keyspace: Keyspace, result: TransactionResult, undeclared: bytes
+) -> list[Change]:
+    """Stores the staged writes. Returns a change for every key; replicas confirm the unchanged ones."""
+    staged, now, version = keyspace.staged, keyspace.now, shard.next_version()
+    missed = _stage_deletions(shard, operation, keyspace)
+    entries = {
+        key: _packed(shard, key, item, version, keyspace)
+        for key, item in staged.items()
+        if item.kind or item.data
+    }
+    _check_room(shard, operation, staged, entries)
+    if staged and len(operation.writes) > 1 and shard.makes_deltas:
+        # A write may have changed nothing only because of an earlier one, which a replica lacks.
+        shard.unconfirmed.add(version, list(operation.writes))
+    if shard.quota_ledgers and len(staged) > 1:
+        with shard.quota_usage.transaction():
+            changes = _store(shard, operation, keyspace, entries, version)
+    else:
+        changes = _store(shard, operation, keyspace, entries, version)
+    for key in missed:
+        if key not in staged:  # A watcher may still have a copy.
+            shard.changes.key_changed(key, version)
+    if len(staged) > 1:
+        shard.disk.keep_together(list(staged))
+    # An attempt that changed nothing needs a record only to stop an earlier one that is still on its way.
+    if operation.request_id and (staged or operation.first_sent_at is not None):
+        _record(shard, operation, changes, pack_result(result) + undeclared, version, now)
+    else:
+        for change in changes:
+            change.attach(shard.completions.unchanged(change.key, now))
+    return changes
+
+
+def _stage_deletions(shard: Shard, operation: Transaction, keyspace: Keyspace) -> list[str]:
+    """Returns the keys whose writes found no entry. Stages a deletion where that must outdate a load."""
+    staged, placeholder = keyspace.staged, _placeholder(operation)
+    missed = [
+        key for key in operation.writes if not (key in staged or key == placeholder or keyspace.kind(key))
+    ]
+    for key in missed:
+        if shard.leases.needs_deletion(key):
+            staged[key] = keyspace.item(key)
+    return missed
+
+
+def _check_room(
+    shard: Shard, operation: Transaction, staged: dict[str, Item], entries: dict[str, Packed]
+) -> None:
+    """Raises Postponed if the keys' group would exceed a message, or ResourceExhausted if memory is short."""
+    if staged and shard.unconfirmed.by_key:
+        sizes = {key: shard.stored_bytes(key) for key in operation.writes if key not in staged}
+        for key, item in staged.items():
+            sizes[key] = max(len(entries[key]), item.size) if key in entries else 0
+        if shard.unconfirmed.overflows(sizes, shard.max_response_bytes):
+            raise Postponed(_GROUP_IS_FULL)
+    room.check_room(shard, entries, {key: item.kind for key, item in staged.items()})
+
+
+def _store(
+    shard: Shard, operation: Transaction, keyspace: Keyspace, entries: dict[str, Packed], version: int
+) -> list[Change]:
+    """Stores the entries, and deletes the other staged keys. Returns a change for each key, staged first."""
+    staged, now = keyspace.staged, keyspace.now
+    changes: list[Change] = []
+    sources = _sources(shard, operation) if len(operation.keys) > 1 else {}
+    for key in [*staged, *[key for key in operation.keys if key not in staged]]:
+        if key in entries and (contents := large_in(entries[key])) is not None:
+            source = sources.get(contents.base, key)
+            changes.append(large.put(shard, key, entries[key], contents, "" if source == key else source))
+        elif key in entries:
+            # A replica that cannot use a patch would lack a part of the transaction until it is resent.
+            is_alone = shard.makes_deltas and len(operation.keys) == 1
+            delta = _delta(shard, key, staged[key], entries[key], now) if is_alone else None
+            base = shard.stored_version(key) if is_alone and staged[key].has_stored_value else 0
+            change = Change(key, version, shard.put(key, version, entries[key]), delta=delta)
+            changes.append(merging.as_touch(shard, change, base) if base else change)
+        elif key in staged:
+            shard.remove(key, version, Deleter.CLIENT)
+            changes.append(Change(key, version, None))
+        else:
+            shard.block_restore(key)
+            changes.append(merging.confirmation(shard, key))
+    return changes
+
+
+def _record(
+    shard: Shard, operation: Transaction, changes: list[Change], response: bytes, version: int, now: int
+) -> None:
+    """Adds a completion record to each key and its change. Only the first key's holds the response."""
+    for change in changes:
+        record = response if change.key == operation.key else _NO_RESPONSE
+        if operation.first_sent_at is not None:
+            record = as_retried(record)
+        change.attach(shard.completions.add(change.key, operation.request_id, record, version, now))
+
+
+def _placeholder(operation: Transaction) -> str:
+    """Returns the key that only routes a script without declared keys; empty for other transactions."""
+    return "" if operation.undeclared_keys is None else operation.undeclared_keys.placeholder
+
+
+def _sources(shard: Shard, operation: Transaction) -> dict[int, str]:
+    """Returns the keys of large collections by revision, from which a replica takes one that is renamed."""
+    stored = {key: large.stored(shard, key) for key in operation.keys}
+    return {contents.revision: key for key, contents in stored.items() if contents is not None}
+
+
+def _packed(shard: Shard, key: str, item: Item, version: int, keyspace: Keyspace) -> Packed:
+    head = item.head
+    head.version = version
+    shard.source_versions.inherit(key, head, keyspace.source_version, keyspace.now)
+    if not head.collection:
+        return Packed(pack(head) + item.data[item.start :])
+    end = len(item.data) if item.kind else start_of(item.data, item.start)
+    value = Edit(item.data, [(item.start, end)], large_in(item.data) if item.kind else None)
+    return pack_collection(head, value, keyspace.now, keyspace.wall_ms)
+
+
+def _delta(shard: Shard, key: str, item: Item, packed: Packed, now: int) -> Change | None:
+    """Returns the change as a patch of the stored collection, if that halves its size."""
+    if item.parts is None or not item.kind:
+        return None
+    base, parts = shard.store.peek(key, now), composed(item.parts, [(item.start, len(item.data))])
+    if base is None or parts is None:
+        return None
+    return collections.delta(key, packed, parts, version_of(base), value_start(base))
