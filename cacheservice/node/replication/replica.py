@@ -19,11 +19,10 @@ from cacheservice.node.rebalancing.hints import Hints, hint_budget
 from cacheservice.node.rebalancing.plan import is_next_primary
 from cacheservice.node.rebalancing.spare_replicas import SpareReplicas
 from cacheservice.node.replication.replicator import Replicator
-from cacheservice.node.shard import large, merging
+from cacheservice.node.shard import group_merging, large, merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import DOUBT_MS
-from cacheservice.node.transactions import execution
 from cacheservice.store import source_version_of
 from cacheservice.util.steps import KEYS_PER_STEP
 
@@ -161,10 +160,10 @@ class Replica:
         if self._node_id in holders.in_sync[:-1]:
             keys = [change.key for change in changes]
             self._shard.unconfirmed.receive(sender, mark.version, keys, mark.confirmed_below)
-        changes = execution.resolved(self._shard, changes)
+        changes = group_merging.resolved(self._shard, changes)
         if all(change.kind != UNRESOLVED for change in changes):
             self._discard_unacknowledged(changes)
-        return execution.merge(self._shard, changes)
+        return group_merging.merge(self._shard, changes)
 
     def _merge_or_postpone(self, change: Change) -> int:
         """Merges a change, unless it is old and could replace a write that this node has yet to offer.

@@ -7,11 +7,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone, group_of, plain_kind, spares
 from cacheservice.store import Store, source_version_of, tags_of
+
+
+class Listeners(Protocol):
+    """Those who hear of the entries that an invalidation hides or removes; see `ChangeFeed`."""
+
+    on_removal: list[Callable[[str], None]]
+
+    def hidden(self, tombstones: list[RangeTombstone]) -> None: ...
+
+    def invalidated(self, tombstone: RangeTombstone) -> None: ...
 
 
 class Sweep:
@@ -39,7 +49,7 @@ class _Row:
 class Unswept:
     """The range tombstones whose entries the store may still hold. Unlike their table, it drops none."""
 
-    def __init__(self, parts: list[Store], namespaces: Namespaces, changes: ChangeFeed) -> None:
+    def __init__(self, parts: list[Store], namespaces: Namespaces, changes: Listeners) -> None:
         self.is_empty = True
         self.unpublished = 0
         """Number of sweeps whose keys the change feed gets one by one."""

@@ -9,16 +9,13 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.errors import OutcomeUnknown, Postponed, ResourceExhausted
+from cacheservice.errors import OutcomeUnknown, Postponed
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.batches.response_size import ROW_BYTES, too_large
 from cacheservice.node.collections.edit import Edit, composed
 from cacheservice.node.collections.large import large_in
-from cacheservice.node.collections.stored import pack_collection, start_of, summary_start
+from cacheservice.node.collections.stored import pack_collection, start_of
 from cacheservice.node.operations import (
-    NO_BASE,
-    NOT_APPLIED,
-    UNRESOLVED,
     Change,
     Run,
     Success,
@@ -78,55 +75,6 @@ def execute(
     if size > room:
         raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()
     return result, _commit(shard, operation, keyspace, result, undeclared) if operation.writes else []
-
-
-def merge(shard: Shard, group: list[Change]) -> list[int]:
-    """Merges the changes of a group on a replica like `merging.merge_many`, but all or none.
-
-    In a namespace that evicts, an entry that does not fit counts as stored and then evicted. Large
-    collections must have their contents; see `resolved`.
-    """
-    if any(each.kind == UNRESOLVED for each in group):
-        return [NO_BASE if each.kind == UNRESOLVED else NOT_APPLIED for each in group]
-    if shard.has_noeviction and not _fits(shard, group):
-        return [min(shard.stored_version(each.key), each.version - 1) for each in group]
-    if shard.quota_ledgers and len(group) > 1:
-        with shard.quota_usage.transaction():
-            versions = merging.merge_many(shard, group)
-    else:
-        versions = merging.merge_many(shard, group)
-    shard.disk.keep_together([each.key for each in group])
-    return versions
-
-
-def resolved(shard: Shard, group: list[Change]) -> list[Change]:
-    """Applies `large.resolved` to a group's changes, so that a missing base shows before any is stored."""
-    # After RENAME, the base is another key's collection, perhaps as an earlier change of the group leaves it.
-    found = [large.stored(shard, each.key) for each in group]
-    known = {contents.revision: contents for contents in found if contents is not None}
-    changes: list[Change] = []
-    for change in group:
-        packed = change.head
-        if packed is not None and summary_start(packed):
-            changes.append(large.resolved(shard, change, list(known.values())))
-            if (contents := large_in(changes[-1].packed or b"")) is not None:
-                known[contents.revision] = contents
-        else:
-            changes.append(change)
-    return changes
-
-
-def _fits(shard: Shard, changes: list[Change]) -> bool:
-    entries = [
-        (each.key, each.packed)
-        for each in changes
-        if not (shard.part(each.key).evicts or shard.holds(each.key, each.version))
-    ]
-    try:
-        room.make_room(shard, {key: packed for key, packed in dict(entries).items() if packed is not None})
-    except ResourceExhausted:
-        return False
-    return True
 
 
 def _check_keys(shard: Shard, operation: Transaction, *, is_retry: bool) -> None:
