@@ -19,6 +19,7 @@ The modules here use these words, in addition to those of ARCHITECTURE.md:
   keys.
 - side: the nodes that can reach each other during a network partition. A side without a majority *lists* the
   keys that it writes, and *offers* them to the winning side afterwards (replication/reconciliation.py).
+- final snapshot: one that follows the last write of its node's side, because no member stays.
 - change: a write as replicas get it. A key's *state* is its entry, its tombstone or its absence, as a change.
 - attempt: one sending of a request. A *retry* is an attempt after one that may have been executed. It may
   *overtake* that one. A *completion record* keeps a write's result for its other attempts

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_hexdigest
 
 from cacheservice.node.namespaces import Namespaces
+from cacheservice.node.replication.forked_writes import SavedWrites
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import SnapshotBlock, SnapshotTime
 from cacheservice.persistence.disk_clock import DiskClock, Reading
@@ -734,10 +735,11 @@ class DataFolder:
         hours: Iterable[HourOfReads] = (),
         dictionaries: Iterable[Dictionary] = (),
         version: int = 0,
+        writes: SavedWrites | None = None,
     ) -> tuple[Path, Footer]:
         """Finishes a snapshot, gives it its final name, and rotates out old files. Raises OSError."""
         footer = writer.finish(
-            self._cluster_id, self._node_id, taken, self._reading(taken), hours, dictionaries, version
+            self._cluster_id, self._node_id, taken, self._reading(taken), hours, dictionaries, version, writes
         )
         path = writer.path.with_suffix(SNAPSHOT)
         with self.inventory.creating(path, taken, _round_mtime(writer.path)):

@@ -23,6 +23,7 @@ from zstandard import COMPRESSOBJ_FLUSH_BLOCK, FRAME_HEADER, ZstdCompressor, Zst
 
 from cacheservice.limits import BULK_BYTES
 from cacheservice.node.batches.rows import SnapshotRow, UnjoinedRows, pack_rows, unpack_rows
+from cacheservice.node.replication.forked_writes import SavedWrites
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.persistence.blocks import (
     ENTRIES,
@@ -94,6 +95,16 @@ class StoredDictionary(BaseModel):
     data: bytes
 
 
+class StoredWrites(BaseModel):
+    """The keys that the node has written without a majority."""
+
+    model_config = ConfigDict(frozen=True, ser_json_bytes="base64", val_json_bytes="base64")
+
+    keys: bytes
+    """The keys and how they were written, encoded as a compressed block."""
+    has_gap: bool
+
+
 class Footer(BaseModel):
     """Metadata and block index at the end of a snapshot file, stored as JSON."""
 
@@ -115,6 +126,8 @@ class Footer(BaseModel):
     """The node's hybrid logical clock before it read the entries."""
     clock: Reading
     """Start time of the snapshot on the folder's clock."""
+    writes: StoredWrites | None = None
+    """Only in a snapshot that follows the last write of the node's side."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -165,6 +178,7 @@ class SnapshotWriter:
         hours: Iterable[HourOfReads] = (),
         dictionaries: Iterable[Dictionary] = (),
         version: int = 0,
+        writes: SavedWrites | None = None,
     ) -> Footer:
         """Writes the footer, syncs the file to disk, and closes it."""
         blocks = tuple(block for _, block in sorted(self._blocks, key=lambda item: item[0]))
@@ -184,6 +198,9 @@ class SnapshotWriter:
             ),
             version=version,
             clock=clock,
+            writes=None
+            if writes is None
+            else StoredWrites(keys=self._compressor.compress(writes.rows), has_gap=writes.has_gap),
         )
         text = record.model_dump_json().encode()
         self._write(text + _TRAILER.pack(len(text), xxh3_64_intdigest(text), _TRAILER_MARK))
@@ -282,6 +299,15 @@ class SnapshotReader:
         """Returns the snapshot's hourly statistics of the most read keys, if it has any."""
         decompressor = ZstdDecompressor()
         return [HourOfReads(hour.began_ms, decompressor.decompress(hour.keys)) for hour in self.footer.hours]
+
+    def writes(self) -> SavedWrites | None:
+        """Returns the keys that were written without a majority, if the snapshot lists them."""
+        stored = self.footer.writes
+        return (
+            None
+            if stored is None
+            else SavedWrites(ZstdDecompressor().decompress(stored.keys), stored.has_gap)
+        )
 
     def dictionaries(self) -> list[Dictionary]:
         """Returns the compression dictionaries stored in the snapshot, if any."""

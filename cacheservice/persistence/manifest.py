@@ -39,7 +39,7 @@ class Manifest(BaseModel):
     version: int = 0
     """The node's hybrid logical clock when that snapshot began."""
     is_final: bool = False
-    """Whether that snapshot was taken after all nodes had stopped accepting writes."""
+    """Whether that snapshot was taken after all members had stopped accepting writes."""
     is_outbox_empty: bool = False
     """With `is_final`: `ClusterObserver.is_empty` when the node stopped."""
     durable: dict[str, bool] = {}

@@ -43,7 +43,14 @@ from cacheservice.persistence.files import (
 )
 from cacheservice.persistence.format import InvalidFile, JournalReader, SnapshotReader
 from cacheservice.persistence.intent_log import IntentLog, OutdatedEntries
-from cacheservice.persistence.recovery import BackgroundRestore, Recovery, Stage, regrouped, restore
+from cacheservice.persistence.recovery import (
+    BackgroundRestore,
+    FinalSnapshot,
+    Recovery,
+    Stage,
+    regrouped,
+    restore,
+)
 from cacheservice.persistence.threads import in_thread, prefaulting_heap
 from cacheservice.util.prefetch import prefetched
 
@@ -240,6 +247,7 @@ class Restorer:
         self._uncertain_ms = 0
         self._resumes = False
         """Whether the files have the whole state of a process that has stepped aside, and is awaited."""
+        self._final: FinalSnapshot | None = None
         self._outdated: OutdatedEntries | None = None
         self._evicted: set[str] = set()
         """The keys that were evicted before the journal began."""
@@ -295,7 +303,9 @@ class Restorer:
             # Versions are fencing tokens. A snapshot lacks expired entries, and the clock may be behind.
             node.shard.version_above(self.snapshot.footer.version)
         node.shard.disk.on_evict = self._evicted.add
-        recovery = self._recovery = Recovery(node, self._clock, members)
+        recovery = self._recovery = Recovery(
+            node, self._clock, members, is_final=folder.manifest.content.is_final
+        )
         await recovery.poll()
         while self._found is not None:
             found, self._found = self._found, None
@@ -334,6 +344,7 @@ class Restorer:
             Recovered(restored, has_gap, self._uncertain_ms),
             self._wait_seconds * 1_000,
             resumes=self._resumes and is_whole and not left_out.has_future_invalidation,
+            final=self._final,
         )
         if manifest.is_final:  # The first vote clears it too, but writes do not wait for a slow disk.
             with suppress(OSError):
@@ -432,12 +443,15 @@ class Restorer:
             timeout_ms = inf  # In the background, noeviction entries would get only the room that is left.
         if self._resumes:
             timeout_ms = inf  # No handoff will bring the rest, and the other nodes serve meanwhile.
+        if recovery.must_merge:
+            timeout_ms = inf  # An entry that is not read yet would count as deleted.
         self._uncertain_ms = found.start_clock(self._clock, self._uptime).uncertain_ms
         taken, entries, size = latest, 0, 0
         if found.snapshot is not None:
             taken, entries = found.time_of(found.snapshot), found.snapshot.footer.entries
             size = TYPICAL_COMPRESSION_RATIO * sum(block.size for block in found.snapshot.footer.blocks)
             node.shard.store.reserve(entries)
+            self._final = FinalSnapshot(taken, await in_thread(found.snapshot.writes))
             for dictionary in found.snapshot.dictionaries():
                 node.shard.compression.adopt(dictionary)
         store_bytes = node.shard.store.max_bytes

@@ -110,18 +110,21 @@ class SnapshotStats:
 
 
 class ClusterStop:
-    """Tells whether a snapshot that begins now stays final, that is, follows the cluster's last write."""
+    """Tells whether a snapshot that begins now stays final, that is, follows the last write of its side."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._stopping = node.ownership.configuration
-        self.is_final = node.peers.are_all_stopping()
+        self.is_final = True
         self.observe(node.agreement.vote.accepted)
 
     def observe(self, configuration: Configuration) -> bool:
         """Updates and returns `is_final`. Stopping nodes may still vote, but a new member may take writes."""
-        self.is_final &= self._node.peers.are_all_stopping() and self._stopping.keeps_members_of(
-            configuration
+        agreement = self._node.agreement
+        self.is_final &= (
+            agreement.has_retired
+            or agreement.status().continues(self._node.node_id)  # It has not served since its last one.
+            or (self._node.peers.are_all_stopping() and self._stopping.keeps_members_of(configuration))
         )
         return self.is_final
 
@@ -430,6 +433,7 @@ class Snapshots:
         if self._folder is None or not self._is_complete:
             return
         until = max(until, asyncio.get_running_loop().time() + FINAL_SNAPSHOT_SECONDS)
+        node.end_writes()
         try:
             async with asyncio.timeout_at(until):
                 # A snapshot in progress lacks the latest writes.
@@ -492,10 +496,11 @@ class Snapshots:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
                 hours = node.shard.hourly_reads().hours()
+                writes = node.reconciliation.saved() if self._stop and self._stop.is_final else None
                 # No earlier, so that a node which fails to start with new settings can go back.
                 await in_thread(folder.set_durable, node.shard.namespaces, taken)
                 path, footer = await in_thread(
-                    folder.complete, writer, taken, hours, dictionaries.values(), version
+                    folder.complete, writer, taken, hours, dictionaries.values(), version, writes
                 )
             except BaseException:
                 for writer in begun:

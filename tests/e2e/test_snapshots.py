@@ -6,14 +6,16 @@ import asyncio
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 from cacheservice.client import SyncClient
+from cacheservice.errors import Unavailable
 from cacheservice.testing import NodeProcess, ProcessCluster, free_port
-from tests.e2e.processes import patient_cluster
+from cacheservice.testing.processes import wait_until
+from tests.e2e.processes import patient_cluster, settled, wait_settled
 from tests.unit.persistence.lives import contents, fill
 
 VALUES = {f"key:{number}": f"{number}".encode() * 200 for number in range(5_000)}
@@ -42,6 +44,43 @@ def test_restarted_nodes_are_ready_without_one_that_stays_away(tmp_path: Path) -
             assert "may have entries for this node" not in node.log.read_text()
         with SyncClient([node.address for node in cluster.nodes[1:]], timeout=30) as client:
             assert client.get_many(list(VALUES)) == VALUES
+
+
+@pytest.mark.parametrize("nodes", [2, pytest.param(3, marks=pytest.mark.soak)])
+def test_nodes_that_restart_bring_back_what_a_paused_one_has_missed(tmp_path: Path, nodes: int) -> None:
+    def entries(value: bytes, *kinds: str) -> dict[str, bytes]:
+        return {f"{kind}:{number}": value for kind in kinds for number in range(50)}
+
+    def serves_old_values() -> bool:
+        with suppress(Unavailable):
+            return b"old" in [client.get(key) for key in entries(b"", "deleted")]
+        return False
+
+    old = entries(b"old", "deleted", "replaced", "invalidated", "later", "kept")
+    flags = "--data-dir", str(tmp_path / "data"), "--drain-seconds", "1"
+    with settled(ProcessCluster(nodes, *flags, folder=tmp_path)) as cluster:
+        *stopping, paused = cluster.nodes
+        with SyncClient(stopping[0].address, timeout=30, routing="proxy") as client:
+            client.set_many(old)
+            paused.pause()
+            client.set_many(entries(b"new", "replaced", "added"))
+            client.delete_many(list(entries(b"", "deleted")))
+            client.invalidate_prefix("invalidated:")
+        for node in stopping:
+            node.signal(signal.SIGTERM)
+        assert [node.wait() for node in stopping] == [0] * len(stopping)
+        paused.resume()
+        with SyncClient(paused.address, timeout=30, routing="proxy") as client:
+            wait_until(serves_old_values, "the node to serve alone")
+            client.delete_many(list(entries(b"", "later")))
+            client.set_many(entries(b"new", "apart"))
+            for node in stopping:
+                node.restart(wait=False)
+            for node in stopping:
+                node.wait_ready()
+            wait_settled(cluster.nodes)
+            found = client.get_many([*old, *entries(b"", "added", "apart")])
+        assert found == entries(b"old", "kept") | entries(b"new", "replaced", "added", "apart")
 
 
 @pytest.mark.parametrize("fault", ["unwritable folder", "damaged file of a worker"])

@@ -47,12 +47,16 @@ class Site:
     def node(self, node_id: str) -> Node:
         return self.world.nodes[node_id].node
 
-    async def write(self, keys: Sequence[str], *, deletes: bool = False) -> None:
+    async def write(
+        self, keys: Sequence[str], *, deletes: bool = False, tags: tuple[str, ...] = (), via: str = ""
+    ) -> None:
         value = None if deletes else b"%d" % next(self._values)
-        writes = [Delete(key) if value is None else Set(key, value) for key in keys]
-        results = await self.host.node.forwarder.execute(writes, timeout_ms=TIMEOUT_MS)
+        writes = [Delete(key) if value is None else Set(key, value, tags=tags) for key in keys]
+        node = self.node(via) if via else self.host.node
+        results = await node.forwarder.execute(writes, timeout_ms=TIMEOUT_MS)
         for key, result in zip(keys, results, strict=True):
-            self.allowed[key] = {value, *(self.allowed[key] if isinstance(result, CacheServiceError) else ())}
+            before = self.allowed.get(key, {None}) if isinstance(result, CacheServiceError) else ()
+            self.allowed[key] = {value, *before}
 
     async def invalidate(self, prefix: str, over_ms: int = 0) -> None:
         covered = [key for key in self.allowed if key.startswith(prefix)]
@@ -120,10 +124,10 @@ class Site:
         )
         self.world.crash(node_id)
 
-    async def until(self, is_done: Callable[[], object], seconds: float = 30) -> None:
+    async def until(self, is_done: Callable[[], object], seconds: float = 30, step: float = 0.05) -> None:
         async with asyncio.timeout(seconds):
             while not is_done():
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(step)
 
 
 def on_site(
@@ -134,6 +138,7 @@ def on_site(
     zones: int = 1,
     max_bytes: int = 1 << 30,
     shared: Sequence[str] = ("job",),
+    namespaces: Namespaces = NAMESPACES,
 ) -> None:
     """Runs the story on a filled cluster with disks. The `shared` namespaces have a share each."""
 
@@ -146,7 +151,7 @@ def on_site(
             zones,
             max_bytes,
             workers=workers,
-            namespaces=NAMESPACES,
+            namespaces=namespaces,
             has_disks=True,
             shares=dict.fromkeys(shared, 0.1),
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from math import inf
 from operator import itemgetter
@@ -17,6 +18,7 @@ from cacheservice.node.batches.rows import pack_rows, unpack_rows
 from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Recovered, Vote
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node
+from cacheservice.node.replication.forked_writes import SavedWrites
 from cacheservice.persistence.blocks import (
     ENTRIES,
     JOURNALED,
@@ -31,6 +33,7 @@ from cacheservice.persistence.blocks import (
 from cacheservice.persistence.disk_clock import DiskClock, FileTime, Reading
 from cacheservice.persistence.recovery import (
     BackgroundRestore,
+    FinalSnapshot,
     Recovery,
     Stage,
     restore,
@@ -54,6 +57,7 @@ class SavedSnapshot:
     dictionaries: list[Dictionary]
     version: int
     reading: Reading
+    writes: SavedWrites | None
 
 
 @dataclass(slots=True)
@@ -64,6 +68,14 @@ class SavedJournal:
     reading: Reading
     duration_ms: int = 0
     blocks: list[tuple[str, bytes]] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class Volume:
+    snapshot: SavedSnapshot
+    journals: list[SavedJournal]
+    votes: VoteStorage
+    is_final: bool
 
 
 class Disks:
@@ -105,6 +117,16 @@ class Disks:
         """As a volume that is gone."""
         for files in (self.snapshots, self.journals, self.votes, self._gaps, self._started):
             files.pop(node_id, None)
+
+    def copy(self, node_id: str) -> Volume:
+        """Returns a copy of the volume of a node that has stopped."""
+        journals = deepcopy(self.journals.get(node_id, []))
+        return Volume(self.snapshots[node_id], journals, self.votes[node_id], node_id in self._final)
+
+    def put_back(self, node_id: str, volume: Volume) -> None:
+        self.snapshots[node_id], self.journals[node_id] = volume.snapshot, deepcopy(volume.journals)
+        self.votes[node_id] = volume.votes
+        (self._final.add if volume.is_final else self._final.discard)(node_id)
 
     def outdate(self, node_id: str, is_current: Callable[[str, int], bool]) -> None:
         """As the write-intent log: leaves only the entries of whose key and version `is_current` holds."""
@@ -172,8 +194,9 @@ class Disks:
             await asyncio.sleep(BLOCK_SECONDS)
         if node.node_id in self.full:
             return
+        writes = node.reconciliation.saved() if stop.is_final else None
         self.snapshots[node.node_id] = SavedSnapshot(
-            taken, sorted(blocks, key=itemgetter(0)), [*dictionaries.values()], version, reading
+            taken, sorted(blocks, key=itemgetter(0)), [*dictionaries.values()], version, reading, writes
         )
         del journals[: max(0, begun - 1)]
         if self._gaps.get(node.node_id) is gap:
@@ -213,7 +236,7 @@ class Disks:
         self._stops.pop(node_id, None)
         if node_id not in self.votes:
             return "starts without a disk"
-        recovery = Recovery(node, clock, members)
+        recovery = Recovery(node, clock, members, is_final=node_id in self._final)
         await recovery.poll()
         is_whole = node_id in self.snapshots and node_id not in self._gaps
         resumes = is_whole and recovery.may_resume(self.snapshots[node_id].version, self.snapshot_ms(node_id))
@@ -222,15 +245,16 @@ class Disks:
             for dictionary in self.snapshots[node_id].dictionaries if node_id in self.snapshots else ():
                 node.shard.compression.adopt(dictionary)
             blocks = self._blocks(node_id, is_superseded=recovery.stage is Stage.RUNNING and not resumes)
-            timeout_ms = inf if resumes else self.restore_ms
+            timeout_ms = inf if resumes or recovery.must_merge else self.restore_ms
             if late := await restore(node, clock, taken, blocks, timeout_ms, self._changes(node_id)):
                 self.late[node_id] = late
-        restored = self.snapshot_ms(node_id)
+        restored, final = self.snapshot_ms(node_id), None
         if snapshot := self.snapshots.get(node_id):
             restored = FINAL if node_id in self._final else snapshot.version
+            final = FinalSnapshot(disk_clock.file_times[0], snapshot.writes)
         restored = min(restored, INCOMPLETE) if node_id in self._gaps else restored
         recovered = Recovered(restored, uncertain_ms=disk_clock.uncertain_ms)
-        await recovery.finish(recovered, WAIT_SECONDS * 1_000, resumes=resumes)
+        await recovery.finish(recovered, WAIT_SECONDS * 1_000, resumes=resumes, final=final)
         self._final.discard(node_id)
         now = SnapshotTime.of(clock)
         self._started[node_id] = disk_clock.at(now)

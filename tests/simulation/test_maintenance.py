@@ -322,9 +322,21 @@ def test_no_value_returns_whatever_is_done_to_full_nodes(seed: int) -> None:
                     await visitors.stay_through_pause(other, random.choice((0, 2, 4)))
                 await visitors.stay(1)
 
-        steps = [change_settings, scale, restart_under_load]
+        async def restart_during_pause() -> None:
+            """Old values are excused only until the nodes that have stopped are back."""
+            paused, *others = random.sample(sorted(world.nodes), len(world.nodes))
+            pause = asyncio.create_task(world.stand_still(world.nodes[paused], 999))
+            await asyncio.sleep(random.choice((1, 10)))
+            await site.change()
+            async with site.stopped(*others[: random.choice((1, len(others), len(others)))]):
+                pause.cancel()
+                await asyncio.wait((pause,))
+                await visitors.stay(3)
+                await site.change()
+
+        steps = [change_settings, scale, restart_under_load, restart_during_pause]
         deleted: list[str] = []
-        for step in random.sample([*steps, scale, random.choice(steps)], 5):
+        for step in random.sample([*steps, scale, random.choice(steps)], 6):
             # A newer value would replace a stray copy, so the deleted keys stay deleted through this step.
             await site.write([key for key in ITEMS + RETAINED if key not in deleted])
             await visitors.fill()

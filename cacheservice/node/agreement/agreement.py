@@ -125,6 +125,7 @@ class Agreement:
         self.promised_at = -INFINITE_MS
         self.participants: frozenset[str] = frozenset()
         """The participants of the promised term. Only their writes are still stored."""
+        self.has_retired = False
         self.ended_term = -1
         """The last term that `end_term` has asked to replace."""
         self._node_id = peers.node_id
@@ -140,7 +141,6 @@ class Agreement:
         """By member, when the message was sent whose response has last confirmed this term."""
         self._awaited_pings: set[str] = set()
         """The nodes for which `confirm_reachable` has held back a request."""
-        self._has_retired = False
         self._tasks = Tasks()
         self._changed = asyncio.Event()
 
@@ -198,8 +198,8 @@ class Agreement:
         return any(each.term and not each.joined(node_id, process) for each in known)
 
     def retire(self) -> None:
-        """Stops serving and proposing for good, because another process has taken over the node's id."""
-        self._has_retired = True
+        """Stops serving and proposing for good: the node stops, or another process has taken over its id."""
+        self.has_retired = True
         self._ownership.end_lease()
 
     def withhold_lease(self, is_withheld: bool) -> None:
@@ -269,7 +269,7 @@ class Agreement:
         is_current = term == accepted.term == self._ownership.term and self._ownership.joined
         if not (is_current and (promised == term or sender in self.participants)):
             raise NotReady("the cluster's configuration has changed")
-        if self._peers.are_all_stopping():
+        if self.has_retired or self._peers.are_all_stopping():
             raise NotReady("all nodes are stopping")  # This node's final snapshot may have begun.
 
     async def handle(self, sender: str, message: Message) -> Status:
@@ -307,6 +307,7 @@ class Agreement:
         """Returns this node's status. It omits the accepted configuration if that is of `known_term`."""
         vote, ring_member = self._vote, self._ring_member()
         floor = vote.accepted.first_version
+        is_waiting = self._clock.now_ms() < self.recovered.awaited_until
         if vote.accepted.term == known_term:
             vote = vote._replace(accepted=Configuration(known_term))
         return Status(
@@ -338,13 +339,14 @@ class Agreement:
             completion_gaps_ms=self._shard.completions.gaps_ms(self._clock.now_ms()),
             restart_ms=self.restart_ms,
             resumed_process=self.recovered.resumed_process,
+            awaited=self.recovered.awaited if is_waiting else frozenset(),
             away_ms=self.absences.away_ms(),
             view_digest=self._peers.view.digest,
             moves_with=self._siblings.awaited(self._peers.view, self._clock.now_ms()),
         )
 
     def _ring_member(self) -> RingMember | None:
-        return None if self._has_retired else self._peers.view.ring.by_id.get(self._node_id)
+        return None if self.has_retired else self._peers.view.ring.by_id.get(self._node_id)
 
     def _ring_member_in(self, ring: Iterable[RingMember]) -> RingMember | None:
         return next((each for each in ring if each.node_id == self._node_id), None)
@@ -382,6 +384,7 @@ class Agreement:
             self.recovered = self.recovered._replace(has_journal_gap=False)  # The term has recorded it.
         if joined and not configuration.volatile.is_minority:
             self.seeds.joined_majority()
+            self.recovered = self.recovered._replace(awaited=frozenset())
         ownership.end_lease()
         self._renew_read_lease(INFINITE_MS if len(configuration.members) == 1 else self.promised_at)
         _log_change(before, configuration)
@@ -411,7 +414,7 @@ class Agreement:
 
     def _renew_read_lease(self, confirmed_at: int) -> None:
         ownership = self._ownership
-        may_serve = ownership.joined and not (self._has_retired or self.is_lease_withheld)
+        may_serve = ownership.joined and not (self.has_retired or self.is_lease_withheld)
         if may_serve and self._vote.promised == ownership.term:
             had_expired = not ownership.is_serving()  # This also brings `resumed_at` up to date.
             if confirmed_at < ownership.resumed_at:
@@ -438,10 +441,9 @@ class Agreement:
         if is_committed:
             self.commit(theirs.term)
             current = self._ownership.configuration
-            # The saved vote of a restarted node does not depose a minority; see `Survey.latest`.
-            if theirs.supersedes(current) and not (
-                status.is_new and current.may_be_split and self._ownership.joined
-            ):
+            # The vote of a restarted or retired node does not depose a minority; see `Survey.latest`.
+            is_serving = status.takes_part and not status.is_new
+            if theirs.supersedes(current) and (is_serving or not self._is_in_minority()):
                 self._adopt(theirs)
         self.absences.learn(node_id, status)
         members = self._ownership.configuration.members
@@ -451,6 +453,12 @@ class Agreement:
                 self.on_too_few_confirmations()
             else:
                 self._renew_read_lease(sent_at)
+
+    def _is_in_minority(self) -> bool:
+        """Whether this node lists its writes, or has accepted a term in which it will."""
+        pending = self._ownership.configuration if self._vote.is_committed else self._vote.accepted
+        known = self._ownership.configuration, pending
+        return any(each.may_be_split and each.joined(self._node_id, self.process) for each in known)
 
     def _may_have_been_replaced(self) -> bool:
         """Whether the voters that have not confirmed the term since a stall could have begun another.
@@ -487,7 +495,7 @@ class Agreement:
     # For the proposer and the heartbeats.
 
     def takes_part(self) -> bool:
-        return self._node_id in self._peers.view.active and not self._has_retired
+        return self._node_id in self._peers.view.active and not self.has_retired
 
     def known_nodes(self) -> set[str]:
         """Returns the other nodes that hold keys or have a vote."""

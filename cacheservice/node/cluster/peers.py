@@ -172,6 +172,10 @@ class Peers:
         """
         return all(self.has_stopped(each.node_id) for each in self.view.ring.members)
 
+    def are_stopping(self, node_ids: frozenset[str]) -> bool:
+        """Like `are_all_stopping`, for those nodes alone."""
+        return all(self.has_stopped(each) for each in node_ids if each in self.view.ring.by_id)
+
     def has_stopped(self, node_id: str) -> bool:
         """Whether the node's port is closed and its lifeline has ended, as for `Survey.stopped`."""
         if not self.unreachable.get(node_id):

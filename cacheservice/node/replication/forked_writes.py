@@ -3,15 +3,19 @@
 A plain write or a deletion *replaces* whatever the other side has. An *edit*, such as an increment, a touch
 or a conditional write, holds only for the version that it began with. A transaction that edits one key and
 writes another may have moved data between them, so it *links* them: their edits count together or not at all.
+
+A node that stops in order saves its list with its final snapshot.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from struct import Struct
+from typing import Final, NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
+from cacheservice.node.batches.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.memory.budgets import UNRESTRICTED, text_bytes
 from cacheservice.node.namespaces import Guarantee
@@ -21,6 +25,15 @@ from cacheservice.node.shard.shard import Shard
 MAX_FORKED_BYTES = 32 << 20
 LISTED_BYTES: Final = 200
 """Approximate size of a listed key, without its text."""
+_ROW: Final = Struct(">Qq?qI")
+"""A saved key's `base`, `began_at`, whether and when it was replaced, and the number of its `linked` or 0."""
+
+
+class SavedWrites(NamedTuple):
+    """A list of written keys as it is in a snapshot."""
+
+    rows: bytes
+    has_gap: bool
 
 
 class ForkedWrite:
@@ -71,6 +84,20 @@ class ForkedWrites:
         self.has_gap, self._first_layout = False, None
         self._budget.resize(0)
         return keys
+
+    def restore(self, saved: SavedWrites, shift: int) -> None:
+        """Continues the list of the last process. `shift` converts its times to this one's."""
+        self.has_gap = saved.has_gap
+        groups: dict[int, list[str]] = {}
+        for key, data in unpack_rows(saved.rows):
+            base, began_at, is_replaced, replaced_at, group = _ROW.unpack(data)
+            listed = self._add(key)
+            if listed is not None:
+                listed.base, listed.began_at = base, began_at + shift
+                listed.replaced_at = replaced_at + shift if is_replaced else None
+                if group:
+                    linked = listed.linked = groups.setdefault(group, [])
+                    linked.append(key)
 
     def lists(self, key: str) -> bool:
         return self.is_listing and self._shard.namespaces.of(key).guarantee is Guarantee.VOLATILE
@@ -161,6 +188,16 @@ class ForkedWrites:
             self._budget.charge(UNRESTRICTED, size)
             listed = self.keys[key] = ForkedWrite(self._shard.stored_version(key), self._clock.now_ms())
         return listed
+
+
+def saved_writes(keys: dict[str, ForkedWrite], *, has_gap: bool) -> SavedWrites:
+    groups: dict[int, int] = {}
+    rows: list[SnapshotRow] = []
+    for key, each in keys.items():
+        group = 0 if each.linked is None else groups.setdefault(id(each.linked), len(groups) + 1)
+        is_replaced = each.replaced_at is not None
+        rows.append((key, _ROW.pack(each.base, each.began_at, is_replaced, each.replaced_at or 0, group)))
+    return SavedWrites(pack_rows(rows), has_gap)
 
 
 def contested() -> NotReady:

@@ -55,7 +55,7 @@ from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
-from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites
+from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites, SavedWrites, saved_writes
 from cacheservice.node.replication.written_keys import WrittenKeys
 from cacheservice.node.shard import large, merging, room
 from cacheservice.node.shard.observer import Deleter
@@ -110,6 +110,10 @@ class Reconciliation:
         self._copies_of: Layout | None = None
         """While this node has copies to offer, the layout under which they were up to date."""
         self._copies_position = 0
+        self._is_resumed = False
+        """Whether this node has yet to join after `resume`."""
+        self._offers_entries = True
+        """False if the winner could add a listed entry that it has deleted, so that only removals count."""
 
     @property
     def is_pending(self) -> bool:
@@ -128,6 +132,23 @@ class Reconciliation:
         """Has all entries offered once the node is a member, because they come from files without a vote."""
         self._diverged_at = SEPARATELY_FOUNDED
 
+    def saved(self) -> SavedWrites:
+        """Returns the keys that this node may have to offer after a restart. Call it after the last write."""
+        keys = {key: each for listed in (*self._lists, self._forked.keys) for key, each in listed.items()}
+        return saved_writes(keys, has_gap=self.has_gap)
+
+    def resume(self, saved: SavedWrites | None, stopped_at: int, shift: int) -> None:
+        """Continues a process whose final snapshot is restored. `shift` converts that process's times.
+
+        `saved` is None if the snapshot is of a version that saved no list.
+        """
+        self._is_resumed = True
+        self._written_keys.resume(stopped_at + shift)
+        if saved is not None:
+            self._forked.restore(saved, shift)
+        elif self._ownership.served_under.may_be_split:
+            self._forked.has_gap = True
+
     def term_began(self) -> int:
         """Notes what this node must offer if its side has lost a partition.
 
@@ -141,6 +162,10 @@ class Reconciliation:
         if since := min(filter(None, points), default=0):
             self._diverged_at = min(self._diverged_at or since, since)
             self._lists.append(self._forked.take())
+            # A minority's list begins at its last majority, which may be later than an old volume's writes.
+            is_later = current.may_be_split and current.volatile.forked_after > served.volatile.majority_term
+            self._offers_entries = not (self._is_resumed and is_later)
+        self._is_resumed = False
         has_rejoined = self._ownership.joined > served.term
         if has_rejoined and current.wants_copies_of(served) and self._copies_of is None:
             self._copies_of, self._copies_position = Layout(served, Guarantee.VOLATILE), 0
@@ -177,6 +202,7 @@ class Reconciliation:
             async for keys in Steps(self._shard.scheduler, "merge", chunks(alone, OFFERS_PER_STEP)):
                 offers += self._offers_of(keys, listed)
             await self._offer(offers, kind)
+            self._keep_own(part)
             for key in alone:
                 del listed[key]
             for key, each in part:
@@ -184,6 +210,12 @@ class Reconciliation:
                     await self._offer_linked(each.linked, listed, kind)
                     for other in each.linked:
                         del listed[other]
+
+    def _keep_own(self, part: list[tuple[str, ForkedWrite]]) -> None:
+        """Lists replaced keys again if this node has taken them over, because their holders may return."""
+        for key, each in part:
+            if each.replaced_at is not None and self._forked.lists(key) and self._ownership.is_primary(key):
+                self._forked.replaced(key, each.replaced_at)
 
     async def _offer_linked(self, keys: list[str], listed: dict[str, ForkedWrite], kind: OfferKind) -> None:
         """Offers the keys in one message. If that is impossible, their edits are discarded."""
@@ -217,7 +249,8 @@ class Reconciliation:
 
     def _offer_of(self, key: str, listed: ForkedWrite) -> Change | None:
         state, time = merging.state_of(self._shard, key), listed.replaced_at
-        entry = state.entry or Entry(b"", state.version, self._clock.now_ms(), absent=True)
+        entry = state.entry if self._offers_entries or not self._is_volatile(key) else None
+        entry = entry or Entry(b"", state.version, self._clock.now_ms(), absent=True)
         if time is None:
             if state.version <= listed.base or not (listed.base or state.size):
                 return None  # No edit has changed anything.

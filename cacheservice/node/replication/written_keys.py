@@ -11,10 +11,12 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import RangeTombstone
+from cacheservice.ring import RingMember
 
 FILTER_BYTES: Final = 1 << 20
 """After 100,000 keys, one in 1,800 others counts as written too; after a million, one in 22."""
@@ -29,23 +31,42 @@ class WrittenKeys:
         self._layout: Layout | None = None
         """The layout of the last term before recording began; None while nothing is recorded."""
         self._ring: set[str] = set()
+        self._stopped_at: int | None = None
+        """After `resume`, until the first handoff has ended, and so no other node has taken keys."""
         self._shard = shard
         self._clock = clock
         self._ownership = ownership
 
+    def resume(self, stopped_at: int) -> None:
+        """Notes that this node has its final snapshot, which began at that `Clock.now_ms`."""
+        self._stopped_at = stopped_at
+
     def term_began(self, *, has_rejoined: bool) -> None:
         current, served = self._ownership.configuration, self._ownership.served_under
         is_split = self._shard.source_versions.is_split
+        stopped_at = self._stopped_at
+        if stopped_at is not None and self._layout is None:
+            # No key for which this node is still in sync can have been written without it.
+            if is_split or not current.members <= served.members:
+                self._begin(current, current.volatile.ring, stopped_at)
+                return
+            self._stopped_at = None
+        if has_rejoined or not current.is_moving:
+            self._stopped_at = None
         # A new node may take keys from this one, which would then miss their writes.
-        is_broken = has_rejoined or not self._ring.issuperset([each.node_id for each in current.target])
+        has_new_node = not self._ring.issuperset([each.node_id for each in current.target])
+        is_broken = has_rejoined or (has_new_node and self._stopped_at is None)
         if self._layout is not None and (is_broken or (current.is_placed and not is_split)):
             self._shard.changes.listeners.remove(self)
             self._layout, self._bits = None, bytearray()
         if self._layout is None and is_split and not has_rejoined:
-            self._shard.changes.listeners.append(self)
-            self._layout, self._bits = Layout(served, Guarantee.VOLATILE), bytearray(FILTER_BYTES)
-            self._ring = {each.node_id for each in served.target}
-            self._since = self._clock.now_ms()
+            self._begin(served, served.target, self._clock.now_ms())
+
+    def _begin(self, configuration: Configuration, ring: tuple[RingMember, ...], since: int) -> None:
+        self._shard.changes.listeners.append(self)
+        self._layout, self._bits = Layout(configuration, Guarantee.VOLATILE), bytearray(FILTER_BYTES)
+        self._ring = {each.node_id for each in ring}
+        self._since = since
 
     def lacks(self, key: str, since: int) -> bool:
         """Whether this side has certainly not written or deleted the key since that `Clock.now_ms`."""

@@ -27,11 +27,13 @@ def next_flushes(
     reported: list[Flush],
     *,
     flushes_all: bool = False,
+    outdated_below: int = 0,
 ) -> tuple[Flush, ...]:
     """Returns the flushes of the term that begins at `first_version`.
 
     `reported` has the `Progress.flushes` of all nodes, since a client may have asked an excluded one.
-    With `flushes_all`, a flush of all volatile keys begins, which takes MERGE_FLUSH_MS.
+    With `flushes_all`, a flush of all volatile keys begins, which takes MERGE_FLUSH_MS. With
+    `outdated_below`, such a flush covers only the entries below that version.
     """
     flushes = list(_continued(last, reported, first_version))
     requests = {flush.request for flush in last.flushes if flush.request}
@@ -42,6 +44,8 @@ def next_flushes(
     owed = [flush for status in participants for flush in _lost(status, last)]
     owed += [Flush(RangeKind.PREFIX, "", MERGE_FLUSH_MS)] if flushes_all else []
     flushes += dict.fromkeys(begun(flush) for flush in owed if flush.request not in requests)
+    if outdated_below and all(flush.version != outdated_below for flush in flushes):
+        flushes.append(Flush(RangeKind.PREFIX, "", MERGE_FLUSH_MS, outdated_below))
     if not _fits(flushes):  # One flush of everything stands for all. Members finish those that they know.
         flushes = [Flush(RangeKind.PREFIX, "", max(flush.over_ms for flush in flushes), first_version)]
     for request in dict.fromkeys(flush.request for flush in reported if not flush.version):

@@ -23,7 +23,8 @@ participants have accepted it (agreement.py). These are all the rules, in the wo
 5. Volatile entries are kept even if the nodes that may have newer ones are gone, since an empty cache is
    worse. If the sides of a network partition meet again, one wins (`Survey.latest`), and the other offers
    its writes (replication/reconciliation.py). If it cannot list them, a gradual flush begins. Only if two
-   majorities meet are all volatile entries dropped at once.
+   majorities meet are all volatile entries dropped at once. A side that has stopped in order, and is back
+   with its final snapshots, meets the others in the same way (`Status.continues`).
 6. Only an operator gives up a missing disk with journaled or strict entries, even if its node is back with
    another. Keys that have lost their up-to-date disks are merged once all `Placement.holders` are present.
 7. While the places of absent nodes are reserved, volatile keys keep their placement (reservations.py).
@@ -141,13 +142,54 @@ class Survey:
         """Returns the configuration that the next one must build on; the empty one in a new cluster.
 
         That is the side with the most recent majority, unless that has restarted while a minority served.
-        Of minorities that are equally recent, it is the largest.
+        Of minorities that are equally recent, it is the largest. But a side that has stopped in order wins
+        if only the running minority can offer its writes.
         """
         return self._latest
 
     @cached_property
     def _latest(self) -> Configuration:
-        accepted = sorted(self.accepted(), key=lambda each: each.volatile.precedence, reverse=True)
+        running, stopped = self._latest_running, self.stopped_side()
+        # The minority goes on serving until the first node enters the ring.
+        if stopped is None or not any(each.is_new and each.ring_member for each in self.statuses.values()):
+            return running
+        returned = {
+            node_id: status
+            for node_id, status in self.statuses.items()
+            if status.continues(node_id) and status.vote.accepted.term == stopped.term
+        }
+        return running if all(_can_offer(*each, running.volatile) for each in returned.items()) else stopped
+
+    def stopped_side(self) -> Configuration | None:
+        """Returns the saved configuration of nodes that went on without the minority that is running now.
+
+        Returns None if there is none, or if that minority cannot offer all that it has done since.
+        """
+        running = self._latest_running
+        if not (running.term and running.volatile.is_minority and self._has_running_member(running)):
+            return None
+        stopped = next((each for each in self._by_precedence if not self._has_running_member(each)), None)
+        if (
+            stopped is None
+            or stopped.volatile.majority_term < running.volatile.majority_term
+            or not stopped.members.isdisjoint(running.members)
+        ):
+            return None
+        can_offer = all(
+            each in self.statuses
+            and running.joined(each, self.statuses[each].process)
+            and _can_offer(each, self.statuses[each], stopped.volatile)
+            for each in running.members
+        )
+        return stopped if can_offer else None
+
+    @cached_property
+    def _by_precedence(self) -> list[Configuration]:
+        return sorted(self.accepted(), key=lambda each: each.volatile.precedence, reverse=True)
+
+    @cached_property
+    def _latest_running(self) -> Configuration:
+        accepted = self._by_precedence
         running = list(filter(self._has_running_member, accepted))
         if running and (first := running[0].volatile).is_minority:
             rivals = (
@@ -159,7 +201,10 @@ class Survey:
         return accepted[0] if accepted else Configuration()
 
     def _has_running_member(self, configuration: Configuration) -> bool:
-        return any(configuration.joined(node_id, status.process) for node_id, status in self.statuses.items())
+        return any(
+            configuration.joined(node_id, status.process) and status.takes_part
+            for node_id, status in self.statuses.items()
+        )
 
     def failing_minority(self, nodes: Collection[str]) -> set[str]:
         """Returns the nodes whose disks fail, if they are fewer than half and any keys need a disk."""
@@ -281,6 +326,8 @@ class _Merge:
     """Whether a loser cannot list its writes, so that a gradual flush must begin."""
     drops_volatile: bool
     """Whether two majorities meet, so that all volatile entries are dropped at once."""
+    outdated_below: int
+    """The version below which a majority that has stopped in order may have replaced entries, or 0."""
 
 
 class _Succession:
@@ -300,12 +347,19 @@ class _Succession:
             if node_id in last.records and last.records[node_id].process == status.process
         }
         """The participants that have not restarted since the last configuration."""
-        self._is_cold = all(self._present[node_id].ring_member is None for node_id in self._running)
-        """Whether the whole cluster is restarting, so that snapshots are the best copies there are."""
+        self._is_cold = self._is_restart()
+        """Whether all members are restarting, so that snapshots are the best copies there are."""
         self._failing = survey.failing_minority(
             [each for each in participants if self._present[each].ring_member]
         )
         """Participants whose disks fail. They leave the ring, and are left out once their keys have moved."""
+
+    def _is_restart(self) -> bool:
+        """Whether no node of the last term is in the ring, or only excluded ones while members restart."""
+        in_ring = {each for each in self._running if self._present[each].ring_member is not None}
+        members, statuses = self._last.members, self._survey.statuses
+        has_folder = any(statuses[each].disk != statuses[each].process for each in members & statuses.keys())
+        return not in_ring or (has_folder and self._running.isdisjoint(members))
 
     def configuration(self) -> Configuration | None:
         """Returns the next configuration; None if the participants cannot begin a term, or not yet."""
@@ -339,11 +393,19 @@ class _Succession:
         present, winner = self._present, self._last.volatile
         unlisted = {each for each, status in present.items() if _has_unlisted_majority(each, status, winner)}
         losers = unlisted | {each for each, status in present.items() if _has_diverged(status, live)}
-        drops_volatile = any(not present[each].vote.accepted.volatile.is_minority for each in unlisted)
+        returned = {each for each in unlisted if present[each].continues(each)}
+        running = unlisted - returned
+        drops_volatile = any(not present[each].vote.accepted.volatile.is_minority for each in running)
         needs_flush = not drops_volatile and any(
-            each in unlisted or _has_incomplete_list(each, status, winner) for each, status in present.items()
+            each in running or _has_incomplete_list(each, status, winner) for each, status in present.items()
         )
-        return _Merge(losers, needs_flush, drops_volatile)
+        # A volume may return after days. What the winner has written by itself is later than all on it.
+        ends = (
+            max(winner.diverged_at(saved.volatile) or self._first_version, saved.first_version)
+            for saved in (present[each].vote.accepted for each in returned)
+        )
+        outdated_below = 0 if drops_volatile or needs_flush else max(ends, default=0)
+        return _Merge(losers, needs_flush, drops_volatile, outdated_below)
 
     def _draft(self, live: Mapping[Guarantee, Placement], merge: _Merge) -> Configuration | None:
         """Returns the last configuration with the new term's members, target ring, ranks and flushes.
@@ -368,7 +430,12 @@ class _Succession:
             target=target,
             placements={each: self._ranked(each, placed, records) for each, placed in live.items()},
             flushes=next_flushes(
-                last, present.values(), self._first_version, reported, flushes_all=merge.needs_flush
+                last,
+                present.values(),
+                self._first_version,
+                reported,
+                flushes_all=merge.needs_flush,
+                outdated_below=merge.outdated_below,
             ),
             completion_gaps_ms=_completion_gaps(present),
             lost_in=self._term if is_restored else last.lost_in,
@@ -540,11 +607,18 @@ class _Succession:
         quorum = min(QUORUMS[guarantee](self._volatile_tally(placed, each)) for each in placed.voters)
         # Forgotten nodes and missing seeds may be serving by themselves. A fork shows that when they return.
         is_forced = any(2 * len(self._attending(each)) <= len(each) for each in placed.voters)
-        if (survey.forgotten and is_forced) or self._has_started_apart(placed):
+        if (survey.forgotten and is_forced) or self._has_started_apart(placed) or self._awaits_side(placed):
             quorum = min(quorum, Quorum.MINORITY)
         return (
             quorum if quorum is Quorum.MAJORITY or len(self._present) >= survey.min_members else Quorum.NONE
         )
+
+    def _awaits_side(self, placed: Placement) -> bool:
+        """Whether a minority must keep its complete list for nodes that have stopped with later writes."""
+        statuses = self._present.values()
+        awaited = {node_id for each in statuses for node_id in each.awaited} - self._survey.forgotten
+        has_gap = any(each.progress.dropped_forked_keys for each in statuses)
+        return placed.is_minority and not (has_gap or awaited <= self._present.keys())
 
     def _has_started_apart(self, placed: Placement) -> bool:
         """Whether all participants have started without a node that may still be serving its entries."""
@@ -794,7 +868,7 @@ class _Succession:
         """Records that the placement has its quorum in the new term, and chooses its next voters."""
         voters, forks = self._next_voters(guarantee, placed.voters[-1], quorum, next_.records), placed.forks
         # A member that is lost takes its list of written keys along, so another fork begins.
-        stayed = self._running & next_.members if guarantee is Guarantee.VOLATILE else self._running
+        stayed = self._with_lists() & next_.members if guarantee is Guarantee.VOLATILE else self._running
         if quorum < Quorum.MAJORITY and not (placed.is_minority and placed.members <= stayed):
             forks = (forks[0], *(*forks[1:], self._first_version)[1 - MAX_FORKS :])
         return replace(
@@ -806,6 +880,14 @@ class _Succession:
             voters=(*(each for each in placed.voters if each != voters), voters),
             members=next_.members,
             is_contested=quorum is Quorum.HALF,
+        )
+
+    def _with_lists(self) -> set[str]:
+        """Returns the participants that still have their lists of written keys from the last term."""
+        return self._running.union(
+            node_id
+            for node_id, status in self._present.items()
+            if status.continues(node_id) and status.vote.accepted.term == self._last.term
         )
 
     def _next_voters(
@@ -860,22 +942,34 @@ def _has_diverged(status: Status, winners: Mapping[Guarantee, Placement]) -> boo
     return any(own[each].diverged_at(winner) for each, winner in winners.items() if each in own)
 
 
+def _has_own_state(node_id: str, status: Status) -> bool:
+    """Whether the node is a member of its accepted term, and is still running or has stopped in order."""
+    return status.vote.accepted.joined(node_id, status.process) > 0 or status.continues(node_id)
+
+
+def _can_offer(node_id: str, status: Status, winner: Placement) -> bool:
+    """Whether the node's side has served apart from the winner, and has listed all that it wrote."""
+    accepted = status.vote.accepted
+    return (accepted.term > 0 and accepted.volatile.diverged_at(winner) > SEPARATELY_FOUNDED) and not (
+        _has_unlisted_majority(node_id, status, winner) or _has_incomplete_list(node_id, status, winner)
+    )
+
+
 def _has_unlisted_majority(node_id: str, status: Status, winner: Placement) -> bool:
-    """Whether the node is still running, and its side had a majority whose writes the winner lacks."""
+    """Whether the node `_has_own_state`, and its side had a majority whose writes the winner lacks."""
     # Only a minority lists the keys that it writes, so these writes cannot be merged.
     _, accepted, is_committed = status.vote
-    is_running = is_committed and accepted.joined(node_id, status.process) > 0
-    return is_running and winner.has_missed(accepted.volatile)
+    return is_committed and _has_own_state(node_id, status) and winner.has_missed(accepted.volatile)
 
 
 def _has_incomplete_list(node_id: str, status: Status, winner: Placement) -> bool:
-    """Whether the node is still running, and its side has written keys that it cannot offer to the winner.
+    """Whether the node `_has_own_state`, and its side has written keys that it cannot offer to the winner.
 
-    A side without a majority lists its keys in memory. The list is incomplete if it overflowed, or if the
-    side lost a member, which begins another fork.
+    A side without a majority lists its keys in memory, and in its final snapshots. The list is incomplete if
+    it overflowed, or if the side lost a member, which begins another fork.
     """
     accepted = status.vote.accepted
-    since = accepted.volatile.diverged_at(winner) if accepted.joined(node_id, status.process) else 0
+    since = accepted.volatile.diverged_at(winner) if _has_own_state(node_id, status) else 0
     return (since > 0 and status.progress.dropped_forked_keys) or (
         since > SEPARATELY_FOUNDED and since != accepted.volatile.forks[-1]
     )

@@ -789,6 +789,7 @@ class NodeStatus(_message.Message):
     AWAY_MS_FIELD_NUMBER: _builtins.int
     SCANNED_FIELD_NUMBER: _builtins.int
     RETENTION_DIGEST_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
     disk: _builtins.int
@@ -901,6 +902,12 @@ class NodeStatus(_message.Message):
     def scanned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The key prefixes that were scanned while another node was out; at most 32."""
 
+    @_builtins.property
+    def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes that stayed when this one left, and whose writes its present side lacks. That side remains a
+        minority without them.
+        """
+
     def __init__(
         self,
         *,
@@ -944,10 +951,11 @@ class NodeStatus(_message.Message):
         away_ms: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         scanned: _abc.Iterable[_builtins.str] | None = ...,
         retention_digest: _builtins.int = ...,
+        awaited: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "moves_with", b"moves_with", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "moves_with", b"moves_with", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

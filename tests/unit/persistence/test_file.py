@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.node.batches.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.node.replication.forked_writes import SavedWrites
 from cacheservice.node.shard.stats.hourly_reads import HourOfReads
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.blocks import (
@@ -99,6 +100,15 @@ def test_the_keys_that_were_read_most_are_in_the_closing_record(tmp_path: Path) 
     writer.finish("cluster", "n1", TAKEN, CLOCK, hours)
     reader = SnapshotReader(writer.path)
     assert reader.hours() == hours
+    reader.close()
+
+
+@pytest.mark.parametrize("writes", [None, SavedWrites(pack_rows([("grün", bytes(29))]), has_gap=True)])
+def test_the_keys_written_without_a_majority_round_trip(tmp_path: Path, writes: SavedWrites | None) -> None:
+    writer = SnapshotWriter(tmp_path / "some.snapshot")
+    writer.finish("cluster", "n1", TAKEN, CLOCK, writes=writes)
+    reader = SnapshotReader(writer.path)
+    assert reader.writes() == writes
     reader.close()
 
 
