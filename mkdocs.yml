@@ -113,6 +113,9 @@ nav:
   - Reference:
       - Settings: reference/settings.md
       - Commands: reference/commands.md
+      - Loading: reference/loading.md
+      - Django backend: reference/django.md
+      - Helm chart: reference/helm-chart.md
       - Redis:
           - Protocol: reference/redis-protocol.md
           - Commands: reference/redis-commands.md
@@ -125,6 +128,7 @@ nav:
           - reference/python/testing.md
       - gRPC:
           - Overview: reference/grpc-api.md
+          - Generated stubs: reference/stubs.md
           - reference/client-protocol.md
           - reference/export.md
           - reference/proto/cache.md

@@ -115,7 +115,7 @@ max_memory or 64 MiB by default; and more for connections, Lua and regions), and
 
 {{/*
 Allows a full pod under load 2 MiB a second, a third of the rate at which an idle one hands small entries over
-(docs/operations/kubernetes.md). In tens of seconds, from half a minute, which a busy machine may need, to an hour.
+(docs/reference/helm-chart.md). In tens of seconds, from half a minute, which a busy machine may need, to an hour.
 */}}
 {{- define "cacheservice.drainSeconds" -}}
 {{- $full := max 30 (min 3600 (mul 10 (divf (include "cacheservice.entriesMib" .) 20 | ceil | int))) -}}
