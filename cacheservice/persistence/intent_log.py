@@ -260,7 +260,7 @@ class IntentLog:
             new.journal.continue_save()
         data[:start] = _FIRST_LINE  # Last, because it makes the file valid.
         self.intents = WriteIntents(new.snapshot, new.journal, self._shard.namespaces, self._compared)
-        self._shard.disk.intents = self.intents
+        self._shard.disk.attach_intents(self.intents)
         _log.info("%s could be written; entries will survive a crash again", self._path)
 
     async def prepare_snapshot(self) -> None:
@@ -329,7 +329,7 @@ class IntentLog:
 
         `save_time` must succeed first: after a reboot, nothing else tells which entries had expired.
         """
-        self._shard.disk.intents = None
+        self._shard.disk.detach_intents()
         with suppress(OSError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 await asyncio.to_thread(save_time)

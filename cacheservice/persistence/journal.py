@@ -124,7 +124,7 @@ class JournalFlusher:
     def snapshot_written(self) -> None:
         """Ends a failure, if the snapshot of the last `begin_next` covers all lost records."""
         if self._journal.failure and not self._has_failed_since_snapshot_began:
-            self._journal.failure = ""
+            self._journal.recovered()
             self._stats.is_failing = False
             _log.warning("the journal works again, after %d changes were lost", self._stats.lost)
 
@@ -193,10 +193,10 @@ class JournalFlusher:
     def _add_lateness(self, steps: int) -> None:
         self._lateness = min(max(self._lateness + steps, 0), SLOW_STEPS)
         if self._lateness == SLOW_STEPS and not self._journal.is_slow:
-            self._journal.is_slow = True
+            self._journal.became_slow()
             _log.warning("the disk is slow: journal commits take over %d ms", self._late_ms)
         elif not self._lateness and self._journal.is_slow:
-            self._journal.is_slow = False
+            self._journal.caught_up()
             _log.warning("the disk is no longer slow")
 
     async def _commit(self, records: PendingRecords) -> None:
@@ -280,7 +280,7 @@ class JournalFlusher:
             _log.error("the journal cannot be written; writes that must be durable are refused: %s", reason)
             if isinstance(error, VolumeFull):
                 self._needs_snapshot.set()
-        self._journal.failure = reason
+        self._journal.failed(reason)
         self._stats.failed += 1
         self._stats.is_failing = self._has_failed_since_snapshot_began = True
         self._retry_at = asyncio.get_running_loop().time() + RETRY_SECONDS

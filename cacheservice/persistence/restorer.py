@@ -302,7 +302,7 @@ class Restorer:
         if self.snapshot is not None:
             # Versions are fencing tokens. A snapshot lacks expired entries, and the clock may be behind.
             node.shard.version_above(self.snapshot.footer.version)
-        node.shard.disk.on_evict = self._evicted.add
+        node.shard.disk.begin_restore(self._evicted.add)
         recovery = self._recovery = Recovery(
             node, self._clock, members, is_final=folder.manifest.content.is_final
         )
@@ -367,7 +367,7 @@ class Restorer:
                 self.intent_log = await in_thread(IntentLog, path, self._outdated, shard, self._unrestored)
             except OSError as error:
                 raise UnusableFiles(f"cannot start, because it cannot write {path}: {error}") from None
-            shard.disk.intents = self.intent_log.intents
+            shard.disk.attach_intents(self.intent_log.intents)
 
     def _unrestored(self) -> int:
         """Counts the entries that were left out although they are not outdated."""

@@ -172,11 +172,11 @@ def test_a_copy_that_was_dropped_since_the_last_sweep_is_handed_over() -> None:
         n1 = site.node("n1")
         await site.write(keys := list(filter(n1.ownership.is_primary, map(str, range(10_000)))))
         replica = site.node(n1.ownership.holders(keys[0]).replicas[0]).shard
-        replica.copies_dropped += 1  # This causes a sweep, and the next one has to wait.
+        replica.count_dropped_copies(1)  # This causes a sweep, and the next one has to wait.
         await asyncio.sleep(2)
         assert not n1.anti_entropy.may_lack_copies()
         replica.discard(keys[0])
-        replica.copies_dropped += 1
+        replica.count_dropped_copies(1)
         await site.stop("n1")
         assert site.configuration.keeps_places
         assert replica.holds(keys[0])
@@ -213,7 +213,7 @@ def test_a_full_replica_does_not_stop_the_repair_of_the_others() -> None:
             await site.write(part)
         part_of_full = full.shard.part("")
         part_of_full.limit, part_of_full.credit = part_of_full.bytes, 0
-        full.shard.copies_dropped += 1
+        full.shard.count_dropped_copies(1)
         await asyncio.sleep(3)
         assert all(roomy.shard.holds(key) for key in keys if "n3" in n1.ownership.holders(key).replicas)
         lacking = sum(not (full.shard.holds(key) or roomy.shard.holds(key)) for key in keys)

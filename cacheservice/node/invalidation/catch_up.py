@@ -117,7 +117,7 @@ class CatchUp:
         if before.term:
             self._marks.append(_Mark(before.term, current.term, self._sender.settled_until()))
         if current.reserved_since != before.reserved_since:
-            self._table.reserved_at = self._shard.clock.now_ms() if current.reservation else None
+            self._table.reservation_changed(is_reserved=bool(current.reservation))
         if not self._ownership.joined:
             return
         if not is_unbroken:

@@ -699,7 +699,8 @@ class Invalidations:
     def expire(self) -> None:
         """Must be called often."""
         self._shard.source_versions.announcements.prune()
-        self._shard.source_versions.is_split &= self._may_have_other_side()
+        if not self._may_have_other_side():
+            self._shard.source_versions.split_ended()
         self.recently_dead()
 
     def _covered(self, tombstone: RangeTombstone) -> set[Guarantee]:

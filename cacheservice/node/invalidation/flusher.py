@@ -113,9 +113,10 @@ class Flusher:
         self._must_search = asyncio.Event()
         self._has_overdue = False
         # These ramps only keep a restore from adding entries. The first term replaces them.
-        now = shard.range_tombstones.ramped_until = clock.now_ms()
-        saved = estimated(agreement.vote.accepted, clock.wall_ms())
-        shard.range_tombstones.ramps = [_ramp(flush, now - flush.elapsed_ms) for flush in saved]
+        now = clock.now_ms()
+        shard.range_tombstones.reset_ramps(now)
+        for flush in estimated(agreement.vote.accepted, clock.wall_ms()):
+            shard.range_tombstones.add_ramp(_ramp(flush, now - flush.elapsed_ms))
 
     @property
     def is_behind(self) -> bool:
@@ -208,12 +209,12 @@ class Flusher:
     def _advance(self) -> None:
         """Lets the moments up to now pass, and replaces the ramps that have ended by range tombstones."""
         tombstones = self._shard.range_tombstones
-        now = tombstones.ramped_until = self._clock.now_ms()
-        tombstones.ramps = []
+        now = self._clock.now_ms()
+        tombstones.reset_ramps(now)
         for flush in list(self._running):
             ramp = _ramp(flush, self._began[flush])
             if now < ramp.began + ramp.over_ms:
-                tombstones.ramps.append(ramp)
+                tombstones.add_ramp(ramp)
                 continue
             del self._running[flush]
             self._shard.add_range_tombstone(ramp.tombstone)

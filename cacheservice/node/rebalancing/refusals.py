@@ -37,7 +37,7 @@ class Refusals:
         self._ownership = ownership
         self._full = agreement.reports.full_namespaces
         self._hints = hints
-        shard.full_replica = self._full_replica
+        shard.growth.check_replicas(self._full_replica)
 
     def apply_to(self, key: str) -> bool:
         """Whether the rules of this module apply to the key."""
@@ -84,7 +84,7 @@ class Refusals:
         if has_older or self.is_last_copy(node_id, key):
             return False
         # Writes that need no memory must work, such as the pops that end the shortage.
-        return not (is_in_line and key in self._shard.growing)
+        return not (is_in_line and self._shard.growth.has_grown(key))
 
     def swept(self, short: Iterable[str]) -> None:
         """Clears `lacks_room` after a full comparison, unless a journaled partition is `short` of copies."""

@@ -61,7 +61,7 @@ class SpareReplicas:
         self._running_out: set[str] = set()
         """Store partitions that have almost no spare replicas left; see RARE."""
         for name, part in shard.store.parts.items():
-            part.shrink = partial(self._shrink, name)
+            part.shrink_first(partial(self._shrink, name))
 
     def term_began(self, *, is_moving: bool) -> None:
         """Resets the search state. `is_moving` is true while a node joins or leaves."""
@@ -121,7 +121,7 @@ class SpareReplicas:
             victim = found.pop()
             if (self._is_moving or not shard.part(victim).second_chance(victim)) and shard.drop(victim):
                 self.dropped += 1
-                shard.copies_dropped += 1
+                shard.count_dropped_copies(1)
         return shard.store.has_room(key, size)
 
     def _search(self, namespace: str) -> int:

@@ -58,7 +58,9 @@ class AntiEntropy:
         transfer: Transfer,
         refusals: Refusals,
         is_paused: Callable[[], bool],
+        take_reads: Callable[[], bool],
     ) -> None:
+        """`take_reads` tells whether an entry of another primary was read here since its last call."""
         self.under_replicated = dict.fromkeys(shard.store.parts, 0)
         """By store partition: about how many entries of this primary lack a copy."""
         self._shard = shard
@@ -67,6 +69,7 @@ class AntiEntropy:
         self._transfer = transfer
         self._refusals = refusals
         self._is_paused = is_paused
+        self._take_reads = take_reads
         self._positions = dict.fromkeys(shard.store.parts, 0)
         """By store partition: where the next sweep begins."""
         self._samples = dict.fromkeys(shard.store.parts, (0.0, 0.0))
@@ -114,7 +117,7 @@ class AntiEntropy:
     def _take_replica_reads(self) -> bool:
         """Whether primaries must learn of reads here. They must before their first eviction."""
         shard = self._shard
-        has_reads, shard.has_replica_reads = shard.has_replica_reads, False
+        has_reads = self._take_reads()
         is_filling = any(part.evicts and 2 * part.bytes > part.limit for part in shard.store.parts.values())
         return has_reads and (is_filling or self.dropped() > 0)
 

@@ -336,7 +336,7 @@ class Replica:
                 0 if changes[row].kind == ABSENCE != sent[row].kind else each
                 for row, each in enumerate(versions)
             ]
-        self._shard.copies_dropped += versions.count(0)
+        self._shard.count_dropped_copies(versions.count(0))
         return versions
 
     def stage(
@@ -357,7 +357,8 @@ class Replica:
                 displace_colder(self._shard, key, size, colder_below, self._ownership.is_primary)
 
         revisions = large.stage(self._shard, key, sender, part, size, evicts=evicts, make_room=make_room)
-        self._shard.copies_dropped += revisions is None
+        if revisions is None:
+            self._shard.count_dropped_copies(1)
         return revisions
 
     def _make_room(self, key: str, size: int, *, is_hot: bool) -> None:

@@ -82,6 +82,7 @@ class Router:
         self.stats = RoutingStats()
         self._busy_until: dict[str, int] = {}
         """By node, until when attempts may queue behind large responses; see `record_busy`."""
+        self._has_replica_reads = False
         self.node_id = peers.node_id
         self._clock = clock
         self._peers = peers
@@ -119,8 +120,13 @@ class Router:
             if holders.primary != self.node_id:
                 if not self._shard.holds(key, min_version):
                     return False
-                self._shard.has_replica_reads = True
+                self._has_replica_reads = True
         return self._ownership.is_serving() and not self._ownership.has_too_few_members
+
+    def take_replica_reads(self) -> bool:
+        """Whether an entry of another primary was read here since the last call."""
+        has_reads, self._has_replica_reads = self._has_replica_reads, False
+        return has_reads
 
     def can_serve(self, read: Get) -> bool:
         """Whether this node may answer a `nearest` read without granting a lease."""

@@ -13,8 +13,6 @@ from cacheservice.store import (
 )
 from cacheservice.store.bounds import MIN_ENTRY_BYTES, ROOM_BYTES
 
-MAX_GROWING: Final = 1_000
-"""Maximum length of `Shard.growing`. A key is needed there only while its write is in flight."""
 _SMALL_BYTES: Final = 64 * 1024
 """Up to this size, only the store checks an entry against its partition: it could displace little."""
 _RECORD_KINDS: Final = frozenset(["hash", "set", "sorted_set", ""])
@@ -74,7 +72,7 @@ def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, s
     changes = [_growth(shard, key, entries.get(key)) for key in written] if shard.has_noeviction else []
     if min(changes, default=0) < 0 and sum(changes) <= ROOM_BYTES:
         for key in entries:
-            shard.growing.pop(key, None)
+            shard.growth.discard(key)
     else:
         growth, has_grace = 0, len(written) > 1 and _RECORD_KINDS.issuperset(written.values())
         for key, packed in entries.items():
@@ -129,7 +127,7 @@ def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0, has
     growth = _growth(shard, key, packed)
     if growth > 0:
         shard.part(key).check_client_growth(key, growth + pending, has_grace)
-        if replica := shard.full_replica(key):
+        if replica := shard.growth.full_replica(key):
             raise NamespaceFull(
                 f"{format_key(key)} needs {growth:,} more bytes, but its namespace is full on {replica} "
                 "and never evicts: delete entries, or raise its share or max_memory there",
@@ -137,11 +135,9 @@ def check_headroom(shard: Shard, key: str, packed: Packed, pending: int = 0, has
                 bound="at most what every replica has room for",
             )
         shard.quota_usage.check_growth(key, growth + pending, has_grace)
-        shard.growing[key] = None
-        if len(shard.growing) > MAX_GROWING:
-            shard.growing.popitem(last=False)
+        shard.growth.add(key)
         return growth
-    shard.growing.pop(key, None)
+    shard.growth.discard(key)
     return 0
 
 

@@ -133,6 +133,10 @@ class SourceVersions:
         if has_new_member:
             self._joining_until = now + JOIN_MS
 
+    def split_ended(self) -> None:
+        """Notes that no other side of a partition can exist any longer."""
+        self.is_split = False
+
     def _records_all(self, now: int) -> bool:
         return self.is_split or now < self._joining_until
 

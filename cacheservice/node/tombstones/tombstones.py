@@ -355,7 +355,7 @@ class RangeTombstones:
         """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
         self.dropped_until = 0
         """Highest serial number of those among them that other nodes may need."""
-        self.reserved_at: int | None = None
+        self._reserved_at: int | None = None
         """The time at which a reservation began. What its absentees may have missed does not expire."""
         self._forgotten: dict[tuple[RangeKind, str], int] = {}
         """Highest version of the dropped range tombstones, by kind and by their application's key prefix."""
@@ -393,10 +393,28 @@ class RangeTombstones:
         """Whether none may be dropped, because a restore in progress may bring invalidated entries."""
         return self._table.budget.is_exempt
 
-    @keeps_all.setter
-    def keeps_all(self, keeps_all: bool) -> None:
-        self._table.budget.is_exempt = keeps_all
+    def retain(self) -> None:
+        """Keeps all range tombstones until `release`, also beyond their budget."""
+        self._table.budget.is_exempt = True
         self._table.trim()
+
+    def release(self) -> None:
+        """Drops the range tombstones that exceed their budget, now and from now on."""
+        self._table.budget.is_exempt = False
+        self._table.trim()
+
+    def reservation_changed(self, *, is_reserved: bool) -> None:
+        """Notes that a reservation has begun now, or that none is left."""
+        self._reserved_at = self._clock.now_ms() if is_reserved else None
+
+    def reset_ramps(self, now: int) -> None:
+        """Lets the moments up to `now` pass, and forgets all ramps. The caller adds those that go on."""
+        self.ramped_until = now
+        self.ramps = []
+
+    def add_ramp(self, ramp: Ramp) -> None:
+        """Covers the keys of a gradual flush whose moments have passed, until `reset_ramps`."""
+        self.ramps.append(ramp)
 
     def add(self, tombstone: RangeTombstone) -> bool:
         """Records an invalidation; returns False if it, or a later one of its tag or prefix, is known."""
@@ -567,8 +585,8 @@ class RangeTombstones:
         """Drops a bounded number of expired range tombstones; returns whether there may be more."""
         now = self._clock.now_ms()
         self._doubted_names.expire(now)
-        if self.reserved_at is not None:  # An absentee may have been excluded for a while before.
-            now = min(now, self.reserved_at + RANGE_TOMBSTONE_MS // 2)
+        if self._reserved_at is not None:  # An absentee may have been excluded for a while before.
+            now = min(now, self._reserved_at + RANGE_TOMBSTONE_MS // 2)
         return self._table.count > 0 and self._table.expire(now)
 
     def _dropped(self, name: str, version: int, time: int) -> None:

@@ -28,7 +28,7 @@ from cacheservice.node.shard.completions import as_retried, pack_result, unpack_
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
-from cacheservice.node.transactions.keyspace import Item, Keyspace, transaction_too_large
+from cacheservice.node.transactions.keyspace import Item, Keyspace, OnScriptError, transaction_too_large
 from cacheservice.node.transactions.open_keyspace import DropStale, OpenKeyspace
 from cacheservice.store import Packed, pack, value_start, version_of
 
@@ -44,6 +44,7 @@ def execute(
     run: Run | None = None,
     drop_stale: DropStale | None = None,
     max_keys: int = MAX_BATCH,
+    on_script_error: OnScriptError | None = None,
 ) -> tuple[Success, list[Change]]:
     """Returns the result and the changes to commit. If it raises, nothing has changed.
 
@@ -58,6 +59,7 @@ def execute(
         opened = OpenKeyspace(shard, clock, operation, operation.undeclared_keys, drop_stale)
         keyspace = opened
         is_retry = (operation.request_id > 0 and opened.declare_recorded()) or is_retry
+    keyspace.on_script_error = on_script_error
     if len(operation.keys) > 1:
         _check_keys(shard, operation, is_retry=is_retry)
     if operation.request_id and (recorded := _recorded(shard, operation, keyspace.now)) is not None:

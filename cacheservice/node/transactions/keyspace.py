@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
@@ -34,6 +34,9 @@ from cacheservice.node.shard.stats.traffic import DELETE, WRITE
 from cacheservice.store import Entry, value_start
 
 _MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
+
+OnScriptError = Callable[[list[bytes], str], None]
+"""Gets each command that fails in or as a script, and its error, which the caller may never see."""
 
 
 class Item:
@@ -91,6 +94,7 @@ class Keyspace:
         self.staged: dict[str, Item] = {}
         self.replaced: list[str] = []
         """The keys that were set or deleted before they were read."""
+        self.on_script_error: OnScriptError | None = None
         self._staged_bytes = 0
         self._undo: dict[str, Item | None] = {}
         self._stored: dict[str, Item] = {}
@@ -273,8 +277,8 @@ class Keyspace:
         return self._shard.account()
 
     def report_script_error(self, args: list[bytes], text: str) -> None:
-        if self._shard.on_script_error is not None:
-            self._shard.on_script_error(args, text)
+        if self.on_script_error is not None:
+            self.on_script_error(args, text)
 
     def sampled(self, keys: int) -> Sequence[int]:
         """Returns the positions to `record` among so many keys of a command."""

@@ -255,6 +255,22 @@ class Journal:
         self.sync_requested.clear()
         return records
 
+    def failed(self, reason: str) -> None:
+        """Notes that records were lost to a disk error; see `failure`."""
+        self.failure = reason
+
+    def recovered(self) -> None:
+        """Ends the `failure`, because a snapshot covers the lost records."""
+        self.failure = ""
+
+    def became_slow(self) -> None:
+        """Notes that commits have been late for seconds; see `is_slow`."""
+        self.is_slow = True
+
+    def caught_up(self) -> None:
+        """Notes that commits are on time again."""
+        self.is_slow = False
+
     def refuses(self, keys: Sequence[str]) -> bool:
         """Whether the disk is failing, and any of the keys needs `journal = "write"` durability."""
         return bool(self.failure) and any(map(self._namespaces.awaits_disk, keys))

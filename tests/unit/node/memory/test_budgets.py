@@ -142,12 +142,13 @@ def test_other_tables_do_not_displace_the_records_of_retries(shard: Shard) -> No
 
 
 def test_range_tombstones_that_a_restore_needs_displace_no_tombstones(shard: Shard) -> None:
-    shard.memory.table_limit, shard.range_tombstones.keeps_all = 2_000, True
+    shard.memory.table_limit = 2_000
+    shard.range_tombstones.retain()
     shard.tombstones.add(["k"], 1, shard.clock.now_ms())
     for number in range(100):
         invalidate(shard, str(number))
     assert (len(shard.tombstones), len(shard.range_tombstones)) == (1, 100)
-    shard.range_tombstones.keeps_all = False
+    shard.range_tombstones.release()
     assert shard.memory.tables <= 2_000
 
 
