@@ -77,7 +77,7 @@ class ClusterExport:
         if node_id == self._node.node_id:
             return await self.local_page(request)
         response = await self._forward(node_id, request, timeout_ms)
-        await self._node.shard.scheduler.pause("export")  # Between decoding the page and encoding it again.
+        await self._node.scheduler.pause("export")  # Between decoding the page and encoding it again.
         return codec.Page(response)
 
     async def local_page(self, request: ExportRequest) -> codec.Page:
@@ -85,7 +85,8 @@ class ClusterExport:
         codec.check(request)
         cursor, exporter = codec.cursor_of(request), self._node.exporter
         size = min(self._page_bytes, cursor.rows_per_second * _MIN_ROW_BYTES or self._page_bytes)
-        writer = PageWriter(self._node.shard, list(request.columns), list(request.kinds), size)
+        shard = self._node.shard
+        writer = PageWriter(shard.compression, shard.random, list(request.columns), list(request.kinds), size)
         await exporter.fill(cursor, writer)
-        await self._node.shard.scheduler.pause("export")
+        await self._node.scheduler.pause("export")
         return codec.page(writer, cursor, exporter.next_node(cursor))

@@ -50,7 +50,7 @@ class PubSub:
             Random(),
             settings.min_members,
             round(settings.forward_timeout_seconds * 1_000),
-            node.shard.budgets,
+            node.budgets,
             _compile_glob,
             int(settings.max_value_bytes),
         )

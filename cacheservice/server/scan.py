@@ -52,7 +52,7 @@ class ClusterScan:
     def __init__(self, node: Node, transport: GrpcTransport, max_response_bytes: int) -> None:
         self._node = node
         self._transport = transport
-        self._scheduler = node.shard.scheduler
+        self._scheduler = node.scheduler
         self._max_bytes = max_response_bytes // 2
         self._page_timeout_ms = page_timeout_ms(node)
 
@@ -165,7 +165,7 @@ class ClusterScan:
         _, request.page_size = decode.page_of_scan(request)
         page = await self.page_at(int(token), request, timeout_ms * 4 // 5)
         # Volatile entries of lost nodes are gone, but the others may return with their disks.
-        if node.shard.namespaces.of(request.prefix).guarantee is not Guarantee.VOLATILE:
+        if node.namespaces.of(request.prefix).guarantee is not Guarantee.VOLATILE:
             page.unreachable.extend(node.lost_nodes())
         return page
 

@@ -51,7 +51,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
     origins, now = node.shard.leases.origins, node.now_ms() / 1_000
     return Facts(
         node.node_id,
-        node.shard.namespaces.guarantees,
+        node.namespaces.guarantees,
         node.peers.view,
         ownership.configuration,
         starting,

@@ -9,6 +9,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
+from cacheservice.clock import Clock
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Ticket
 from cacheservice.node.collections.encoding import count_in
@@ -68,9 +69,9 @@ class Lines:
     Lines are not replicated. A node whose session is lost sends its tickets again, with their ages.
     """
 
-    def __init__(self, shard: Shard, ownership: Ownership, wake: Wake, spawn: Spawn) -> None:
+    def __init__(self, shard: Shard, clock: Clock, ownership: Ownership, wake: Wake, spawn: Spawn) -> None:
         self._shard = shard
-        self._clock = shard.clock
+        self._clock = clock
         self._ownership = ownership
         self._wake = wake
         self._spawn = spawn

@@ -8,13 +8,14 @@ from contextlib import contextmanager, suppress
 from itertools import count, islice
 from typing import Any
 
+from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.blocking.lines import Lines
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Ticket, Transport
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.memory.budgets import UNRESTRICTED, text_bytes
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import Tasks
 
@@ -134,23 +135,26 @@ class Waiters:
 
     def __init__(
         self,
+        node_id: str,
         shard: Shard,
+        clock: Clock,
+        budgets: Budgets,
         ownership: Ownership,
         transport: Transport,
         spawn: Callable[[Coroutine[Any, Any, None]], Deferred[None]],
         process: int,
     ) -> None:
         """`process` differs at each start, so that no session or ticket is taken for an earlier one."""
-        self.lines = Lines(shard, ownership, self._wake, self._spawn)
+        self.lines = Lines(shard, clock, ownership, self._wake, self._spawn)
         self.blocked: set[Waiter] = set()
         """The waiters that have found nothing on any of their keys."""
         self.is_closed = False
-        self._node_id = shard.node_id
-        self._clock = shard.clock
+        self._node_id = node_id
+        self._clock = clock
         self._ownership = ownership
         self._transport = transport
         self._start_task = spawn
-        self._budget = shard.budgets.add_held("pop waiters", MAX_WAITER_BYTES)
+        self._budget = budgets.add_held("pop waiters", MAX_WAITER_BYTES)
         self._numbers = count(process)
         self._links: dict[str, _Link] = {}
         self._tasks = Tasks()

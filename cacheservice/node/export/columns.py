@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from random import Random
 from typing import Final
 
 from librt.strings import BytesWriter, write_f64_le, write_i32_le, write_i64_le
@@ -15,8 +16,7 @@ from cacheservice.node.collections.stored import StoredCollection, start_of
 from cacheservice.node.export.entries import fresh_kind, kind_of
 from cacheservice.node.export.index import POINT_BYTES, sort_key
 from cacheservice.node.export.pieces import Piece
-from cacheservice.node.shard.compression import size_of
-from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.compression import Compression, size_of
 from cacheservice.store import CompressedEntry, Packed
 from cacheservice.store.entry import (
     FLAGS,
@@ -93,14 +93,17 @@ class ColumnWriter:
 class PageWriter:
     """Collects fresh entries of `kinds` (all if empty), up to `max_bytes`. The first may have any size."""
 
-    def __init__(self, shard: Shard, names: list[str], kinds: list[str], max_bytes: int) -> None:
+    def __init__(
+        self, compression: Compression, random: Random, names: list[str], kinds: list[str], max_bytes: int
+    ) -> None:
         self.columns = [ColumnWriter(name) for name in names]
         self.rows = 0
         self.is_full = False
         self.large_key = ""
         """Set if `add` has ended with a large collection whose contents are wanted."""
         self.piece: Piece | None = None
-        self._shard = shard
+        self._compression = compression
+        self._random = random
         self._kinds = kinds or list(KINDS)
         self._takes_values = "value" in self._kinds
         self._room = max_bytes
@@ -148,7 +151,7 @@ class PageWriter:
                 for key in keys:
                     column.add_string(key)
             elif column.name == "value":
-                self._unwritten_values = self._shard.compression.attach_dictionaries(entries)
+                self._unwritten_values = self._compression.attach_dictionaries(entries)
 
     def write_contents(self, wall_ms: int) -> Iterator[int]:
         """Completes `add` with all columns but the keys. Yields the number of cells of each step.
@@ -164,7 +167,7 @@ class PageWriter:
         for column in self._contents:
             for stored in self._unwritten:
                 if is_collection(stored):
-                    opened = StoredCollection(stored, value_start(stored), 0, wall_ms, self._shard.random)
+                    opened = StoredCollection(stored, value_start(stored), 0, wall_ms, self._random)
                     end = count_in(stored, opened.start) if piece is None else piece.stop
                     for first in range(0 if piece is None else piece.start, end, _CELLS_PER_STEP):
                         stop = min(end, first + _CELLS_PER_STEP)

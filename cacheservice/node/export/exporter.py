@@ -23,11 +23,12 @@ from cacheservice.node.export.index import KeyIndex, bound_at, point_of
 from cacheservice.node.export.pieces import Piece, Within
 from cacheservice.node.export.pins import Pins
 from cacheservice.node.export.sections import Sections
-from cacheservice.node.memory.budgets import UNRESTRICTED
-from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import version_of
 from cacheservice.store.locators import Locators
+from cacheservice.util.scheduler import Scheduler
 
 INDEX_BYTES = 16 << 20
 """Memory for all indexes. An export whose keys do not fit takes several passes over the store."""
@@ -157,7 +158,15 @@ class Exporter:
     """Fills pages with the entries whose primary this node is, one page at a time. Accounts take turns."""
 
     def __init__(
-        self, node_id: str, shard: Shard, clock: Clock, ownership: Ownership, is_restoring: Callable[[], bool]
+        self,
+        node_id: str,
+        shard: Shard,
+        scheduler: Scheduler,
+        namespaces: Namespaces,
+        budgets: Budgets,
+        clock: Clock,
+        ownership: Ownership,
+        is_restoring: Callable[[], bool],
     ) -> None:
         self.rows = 0
         """Number of entries exported so far."""
@@ -165,14 +174,16 @@ class Exporter:
         """Number of passes over the store's keys so far."""
         self._node_id = node_id
         self._shard = shard
+        self._scheduler = scheduler
+        self._namespaces = namespaces
         self._clock = clock
         self._ownership = ownership
         self._is_restoring = is_restoring
-        self._sections = Sections(shard.namespaces, shard.colocation)
+        self._sections = Sections(namespaces, shard.colocation)
         self._turn = asyncio.Lock()
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._pins = Pins(shard)
-        self._budget = shard.budgets.add_held("export indexes", INDEX_BYTES)
+        self._pins = Pins(shard.store, clock, budgets, shard.quota_usage)
+        self._budget = budgets.add_held("export indexes", INDEX_BYTES)
         self._indexes: dict[_Name, _Cached] = {}
         """The least recently used first."""
         self._spans: dict[int, _Spans] = {}
@@ -224,7 +235,7 @@ class Exporter:
         cursor.account = self._shard.account()
         async with self._turns[cursor.account], self._turn:
             ownership, work, job = self._ownership, 0, "scan" if cursor.is_scan else "export"
-            await self._shard.scheduler.pause(job)
+            await self._scheduler.pause(job)
             term, is_counted = ownership.term, cursor.is_scan or bool(cursor.within and cursor.within.rank)
             if not ownership.is_serving() or self.next_node(cursor) != self._node_id:
                 raise NotReady(f"{self._node_id} is not the primary of the export's next range; retry")
@@ -239,7 +250,7 @@ class Exporter:
                 work += done + _SPAN_WORK
                 if work >= STEP_WORK:
                     work = 0
-                    await self._shard.scheduler.pause(job)
+                    await self._scheduler.pause(job)
                     if ownership.term != term or not ownership.is_serving():
                         raise NotReady("the cluster changed while a page was exported; retry")
             if not is_counted:
@@ -418,7 +429,7 @@ class Exporter:
         return self._spans[section]
 
     def _own_span(self, point: int) -> tuple[bool, int]:
-        if self._sections.guarantee(point >> 64) not in self._shard.namespaces.guarantees:
+        if self._sections.guarantee(point >> 64) not in self._namespaces.guarantees:
             return False, (point >> 64) + 1 << 64
         holders, end = self._span_at(point)
         return holders.primary == self._node_id, end

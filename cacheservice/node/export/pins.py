@@ -18,12 +18,13 @@ import asyncio
 from collections.abc import Iterator
 from typing import Final
 
+from cacheservice.clock import Clock
 from cacheservice.errors import Overloaded
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.tree import unshared_memory
-from cacheservice.node.memory.budgets import UNRESTRICTED
-from cacheservice.node.shard.shard import Shard
-from cacheservice.store import Store
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets
+from cacheservice.node.memory.quotas import QuotaUsage
+from cacheservice.store import PartitionedStore, Store
 
 MAX_PINS: Final = 64
 """Maximum number of pins of an account."""
@@ -77,9 +78,13 @@ class _Pin:
 class Pins:
     """Pinned entries by account, export id and key."""
 
-    def __init__(self, shard: Shard) -> None:
-        self._shard = shard
-        self._budget = shard.budgets.add("pinned collections", shard.store.max_bytes // PINNED_SHARE)
+    def __init__(
+        self, store: Store | PartitionedStore, clock: Clock, budgets: Budgets, quota_usage: QuotaUsage
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._quota_usage = quota_usage
+        self._budget = budgets.add("pinned collections", store.max_bytes // PINNED_SHARE)
         self._pins: dict[tuple[str, bytes, str], _Pin] = {}
         self._is_scheduled = False
 
@@ -99,7 +104,7 @@ class Pins:
                 entry, large, self._partition_for(key, large), account
             )
             self._budget.charge(account, large.memory)
-        pin.used_at = self._shard.clock.now_ms()
+        pin.used_at = self._clock.now_ms()
         self._schedule_update()
 
     def drop(self, account: str, export_id: bytes, key: str) -> None:
@@ -112,7 +117,7 @@ class Pins:
     def _make_room(self, account: str, size: int) -> None:
         """Drops the account's idle pins until one of `size` bytes fits, or raises Overloaded."""
         own = sorted([(pin.used_at, name) for name, pin in self._pins.items() if name[0] == account])
-        quota = self._shard.quota_usage.limit_of(account)
+        quota = self._quota_usage.limit_of(account)
         for number, (used_at, name) in enumerate(own):
             held = self._budget.held[account]
             if account == UNRESTRICTED:
@@ -121,14 +126,14 @@ class Pins:
                 fits = size <= self._budget.room(account) and not 0 < quota < held + size
             if fits and len(own) - number < MAX_PINS:
                 return
-            if self._shard.clock.now_ms() - used_at < IDLE_MS:
+            if self._clock.now_ms() - used_at < IDLE_MS:
                 raise Overloaded("other large collections are being exported", retry_after_ms="500")
             self.drop(account, name[1], name[2])
 
     def _partition_for(self, key: str, large: Large) -> Store:
         """Returns the key's partition, unless that never evicts and another one can evict enough."""
-        partition, largest = self._shard.part(key), large.memory
-        for part in [] if partition.evicts else list(self._shard.store.parts.values()):
+        partition, largest = self._store.parts[self._store.part_of(key)], large.memory
+        for part in [] if partition.evicts else list(self._store.parts.values()):
             own = min(part.limit, part.max_bytes)  # A pin could not give lent memory back.
             if part.evicts and own > largest:
                 partition, largest = part, own
@@ -142,12 +147,12 @@ class Pins:
     def update(self) -> None:
         """Drops the pins that have expired, and adjusts the memory that is reserved for the others."""
         self._is_scheduled = False
-        now = self._shard.clock.now_ms()
+        now = self._clock.now_ms()
         for (account, export_id, key), pin in list(self._pins.items()):
             if now - pin.used_at >= EXPIRY_MS:
                 self.drop(account, export_id, key)
                 continue
-            packed = self._shard.store.peek(key, now)
+            packed = self._store.peek(key, now)
             pin.measure(None if packed is None else large_in(packed))
             self._reserve(pin)
         self._schedule_update()
@@ -164,4 +169,4 @@ class Pins:
             missing = min(missing, max(0, free) + evictable)
         if partition.set_aside(missing):
             pin.reserved_bytes += missing
-            self._shard.quota_usage.charge(pin.account, missing)
+            self._quota_usage.charge(pin.account, missing)

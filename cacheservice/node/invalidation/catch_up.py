@@ -36,6 +36,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import Tasks
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.store import tags_of, version_of
+from cacheservice.util.scheduler import Scheduler
 
 MAX_MARKS = 4_096
 """Number of terms that are remembered. A node that was away for more gets the whole table."""
@@ -63,6 +64,7 @@ class CatchUp:
     def __init__(
         self,
         shard: Shard,
+        scheduler: Scheduler,
         sweeps: Sweeps,
         transport: Transport,
         ownership: Ownership,
@@ -73,6 +75,7 @@ class CatchUp:
     ) -> None:
         self._node_id = shard.node_id
         self._shard = shard
+        self._scheduler = scheduler
         self._table = shard.range_tombstones
         self._sweeps = sweeps
         self._transport = transport
@@ -229,7 +232,7 @@ class CatchUp:
                     await self._agreement.changed(timeout_ms)
                 if not self._can_tell(node_id, term):
                     await self._completed.wait()
-        await self._shard.scheduler.pause("repair")
+        await self._scheduler.pause("repair")
         if not self._can_tell(node_id, term):
             raise NotReady("this node is itself catching up")
         serial = self._serial_at(complete_in)

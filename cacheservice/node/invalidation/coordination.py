@@ -69,6 +69,7 @@ from cacheservice.node.tombstones.tombstones import (
 )
 from cacheservice.node.tombstones.unswept import Sweep
 from cacheservice.store.prefixes import Prefixes
+from cacheservice.util.scheduler import Scheduler
 
 MAX_COORDINATED = 2_000
 """A node begins no invalidation for an account while it coordinates this many of its tags and prefixes."""
@@ -137,6 +138,7 @@ class Invalidations:
         self,
         node_id: str,
         shard: Shard,
+        scheduler: Scheduler,
         sweeps: Sweeps,
         transport: Transport,
         peers: Peers,
@@ -150,11 +152,11 @@ class Invalidations:
             shard.range_tombstones, clock, transport, peers, ownership, agreement
         )
         self.catch_up = CatchUp(
-            shard, sweeps, transport, ownership, agreement, self.sender, hints, self._apply_missed
+            shard, scheduler, sweeps, transport, ownership, agreement, self.sender, hints, self._apply_missed
         )
         self._hints = hints
         self._sweeper = Sweeper(shard, sweeps, ownership.is_primary)
-        self.flusher = Flusher(shard, clock, ownership, agreement, self._sweeper.begin)
+        self.flusher = Flusher(shard, scheduler, clock, ownership, agreement, self._sweeper.begin)
         self.observer = ClusterObserver()
         self._forward_timeout_ms = forward_timeout_ms
         self._ownership = ownership
@@ -163,6 +165,7 @@ class Invalidations:
         self._dead_since: dict[str, int] = {}
         self._node_id = node_id
         self._shard = shard
+        self._scheduler = scheduler
         self._sweeps = sweeps
         self._transport = transport
         self._peers = peers
@@ -642,7 +645,7 @@ class Invalidations:
             if new:
                 sweeps.append(self._sweeper.begin(new))
                 if len(sweeps) % SWEEPS_PER_STEP == 0:
-                    await self._shard.scheduler.pause("repair")
+                    await self._scheduler.pause("repair")
             elif together[0].version > self._shard.latest_version:
                 raise NotReady("this node's clock is too far behind to apply the invalidation")
         return sweeps

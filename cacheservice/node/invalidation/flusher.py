@@ -36,6 +36,7 @@ from cacheservice.node.tombstones.tombstones import (
     plain_kind,
 )
 from cacheservice.store.bounds import REMOVALS_PER_STEP
+from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
 
@@ -94,6 +95,7 @@ class Flusher:
     def __init__(
         self,
         shard: Shard,
+        scheduler: Scheduler,
         clock: Clock,
         ownership: Ownership,
         agreement: Agreement,
@@ -101,6 +103,7 @@ class Flusher:
     ) -> None:
         """`sweep` begins to remove the entries of recorded range tombstones."""
         self._shard = shard
+        self._scheduler = scheduler
         self._clock = clock
         self._ownership = ownership
         self._agreement = agreement
@@ -246,12 +249,12 @@ class Flusher:
         for part in self._shard.store.parts.values():
             for keys in part.keys_with(""):
                 for start in range(0, len(keys), REMOVALS_PER_STEP):
-                    await self._shard.scheduler.pause("flush")
+                    await self._scheduler.pause("flush")
                     now = self._clock.now_ms()
                     for key in keys[start : start + REMOVALS_PER_STEP]:
                         self._note(key, part.peek(key, now), may_remove=True)
                 await self._remove_due()
-                await self._shard.scheduler.pause("flush")
+                await self._scheduler.pause("flush")
                 if not self._running:
                     return
         self._has_overdue &= self._must_search.is_set()
@@ -269,7 +272,7 @@ class Flusher:
         self._advance()
         due = self._schedule.take(now)
         while keys := list(islice(due, REMOVALS_PER_STEP)):
-            await self._shard.scheduler.pause("flush")
+            await self._scheduler.pause("flush")
             for key in keys:
                 self._shard.sweep_key(key, now)
 

@@ -6,22 +6,23 @@ from collections.abc import Iterator
 from itertools import chain
 
 from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.rebalancing.hints import Hints, free_in_steps, hint_budget
-from cacheservice.node.shard.shard import Shard
+from cacheservice.util.scheduler import Scheduler
 
 
 class Debts:
     """Keys on which the owners may disagree. Those beyond the budget set `has_gap` until `clear`."""
 
-    def __init__(self, shard: Shard, ownership: Ownership) -> None:
+    def __init__(self, node_id: str, scheduler: Scheduler, budgets: Budgets, ownership: Ownership) -> None:
         self.by_creditors: dict[frozenset[str], Hints] = {}
         """The keys by the nodes that may differ from their primary. No table is empty."""
         self.has_gap = False
         self._inherited: set[frozenset[str]] = set()
-        self._node_id = shard.node_id
-        self._scheduler = shard.scheduler
+        self._node_id = node_id
+        self._scheduler = scheduler
         self._ownership = ownership
-        self._budget = hint_budget(shard.budgets, "hints")
+        self._budget = hint_budget(budgets, "hints")
 
     def add(self, key: str) -> None:
         """Adds a key of which any owner may have another state, as after a write that has failed."""

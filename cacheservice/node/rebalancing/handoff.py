@@ -58,6 +58,7 @@ from cacheservice.node.tasks import resolve
 from cacheservice.ring import shared_ring
 from cacheservice.store import PartitionedStore, Store
 from cacheservice.store.marks import NO_MARK, TAKEN
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import Steps, chunks
 
 _log = logging.getLogger(__name__)
@@ -123,6 +124,7 @@ class Handoff:
         self,
         node_id: str,
         shard: Shard,
+        scheduler: Scheduler,
         ownership: Ownership,
         transfer: Transfer,
         refusals: Refusals,
@@ -148,6 +150,7 @@ class Handoff:
         self.meter = HandoffMeter(node_id, 0, transfer)
         self._node_id = node_id
         self._shard = shard
+        self._scheduler = scheduler
         self._ownership = ownership
         self._transfer = transfer
         self._refusals = refusals
@@ -322,7 +325,7 @@ class Handoff:
             raise _Interrupted
 
     def _steps(self, items: Iterable[T]) -> Steps[T]:
-        return Steps(self._shard.scheduler, "handoff", items)
+        return Steps(self._scheduler, "handoff", items)
 
     async def _purge(self, term: int, *, verifies: bool) -> None:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
@@ -406,7 +409,7 @@ class Handoff:
             round_ = Round(self._node_id, self._ownership)
             try:
                 while len(round_.keys) < KEYS_PER_ROUND and round_.bytes < BYTES_PER_ROUND:
-                    await self._shard.scheduler.pause("handoff")
+                    await self._scheduler.pause("handoff")
                     self._check(term)
                     if (keys := next(marked, None)) is None:
                         break

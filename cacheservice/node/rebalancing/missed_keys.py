@@ -12,24 +12,35 @@ from itertools import chain
 
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Holders, Ownership
+from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.rebalancing.hints import Hints, free_in_steps, hint_budget
-from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.completions import Completions
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import chunks
 
 
 class MissedKeys:
     """This node's list, and how far it has been delivered in the present handoff."""
 
-    def __init__(self, shard: Shard, ownership: Ownership) -> None:
-        self.keys = Hints(hint_budget(shard.budgets, "missed keys"))
+    def __init__(
+        self,
+        node_id: str,
+        scheduler: Scheduler,
+        budgets: Budgets,
+        completions: Completions,
+        ownership: Ownership,
+    ) -> None:
+        self.keys = Hints(hint_budget(budgets, "missed keys"))
         self.undelivered: list[str] = []
         """The next keys for `is_due` to judge; empty once all are delivered."""
         self._rest: Iterator[list[str]] = iter(())
-        self._shard = shard
+        self._node_id = node_id
+        self._scheduler = scheduler
+        self._completions = completions
         self._ownership = ownership
 
     def written(self, key: str, holders: Holders) -> None:
-        if holders.absentee and holders.absentee != self._shard.node_id:
+        if holders.absentee and holders.absentee != self._node_id:
             self.keys.add(key)
 
     def may_have(self, key: str) -> bool:
@@ -57,13 +68,13 @@ class MissedKeys:
             # Absentees that return also get the results for retries, which are in no snapshot. After a loss,
             # the state that travels with them could be the absence of an entry that only the absentee has.
             is_return = reservation.is_replicated and not reservation.lost
-            retried = list(self._shard.completions.histories) if is_return else []
+            retried = list(self._completions.histories) if is_return else []
             self._rest = chunks(chain(self.keys, retried))
             self.delivered(self.undelivered)
 
     def clear(self) -> None:
         """Forgets all keys, and frees them in steps, because there may be millions."""
-        free_in_steps(self._shard.scheduler, self.keys.clear())
+        free_in_steps(self._scheduler, self.keys.clear())
 
     def owed(self) -> list[str]:
         """Returns the absentees until the delivery has ended."""
@@ -74,9 +85,7 @@ class MissedKeys:
     def is_paused(self) -> bool:
         """Whether the delivery would skip keys: a holder is excluded, or others serve for this node."""
         ownership = self._ownership
-        return not (
-            ownership.configuration.is_whole and (ownership.is_well or self._shard.node_id in self.owed())
-        )
+        return not (ownership.configuration.is_whole and (ownership.is_well or self._node_id in self.owed()))
 
     def is_due(self, key: str) -> bool:
         """Whether this node must have the key's state sent: to a returned absentee, or to new stand-ins."""
@@ -84,7 +93,7 @@ class MissedKeys:
         if reservation is None or not holders.absentee:
             return False
         # After a loss, the key may have a primary that has not seen all its writes.
-        if holders.primary != self._shard.node_id and not reservation.lost:
+        if holders.primary != self._node_id and not reservation.lost:
             return False
         is_behind = holders.absentee in holders.replicas and holders.absentee not in holders.in_sync
         return is_behind or not reservation.is_replicated

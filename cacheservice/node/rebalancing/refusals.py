@@ -17,36 +17,49 @@ from collections.abc import Iterable
 
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.memory.budgets import Budgets
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.rebalancing.debts import Debts
 from cacheservice.node.rebalancing.hints import Hints, hint_budget
-from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.growth import Growth
+from cacheservice.store import PartitionedStore, Store
 
 
 class Refusals:
     """Tracks the copies that replicas had no room for. Only for noeviction keys that are not strict."""
 
-    def __init__(self, shard: Shard, ownership: Ownership, agreement: Agreement, hints: Debts) -> None:
+    def __init__(
+        self,
+        namespaces: Namespaces,
+        store: Store | PartitionedStore,
+        growth: Growth,
+        budgets: Budgets,
+        ownership: Ownership,
+        agreement: Agreement,
+        hints: Debts,
+    ) -> None:
         self.lacks_room = False
         """Whether a new owner lacks a journaled entry, so that the present owners must keep their keys."""
         self.count = 0
         """Number of copies that were refused."""
-        self.failed = Hints(hint_budget(shard.budgets, "refused writes"))
+        self.failed = Hints(hint_budget(budgets, "refused writes"))
         """The keys of writes that failed because a replica was full. As hints, they would block handoffs."""
-        self._shard = shard
+        self._namespaces = namespaces
+        self._store = store
+        self._growth = growth
         self._ownership = ownership
         self._full = agreement.reports.full_namespaces
         self._hints = hints
-        shard.growth.check_replicas(self._full_replica)
+        growth.check_replicas(self._full_replica)
 
     def apply_to(self, key: str) -> bool:
         """Whether the rules of this module apply to the key."""
-        policy = self._shard.namespaces.of(key)
+        policy = self._namespaces.of(key)
         return policy.is_noeviction and not policy.is_strict
 
     def _full_replica(self, key: str) -> str:
         if self._full and self.apply_to(key):
-            name = self._shard.store.part_of(key)
+            name = self._store.part_of(key)
             for node_id in self._ownership.holders(key).in_line:
                 if name in self._full.get(node_id, ()):
                     return node_id
@@ -57,7 +70,7 @@ class Refusals:
         holders = self._ownership.holders(key)
         self.count += 1
         if node_id in holders.in_line:  # Until its next heartbeat.
-            self._full[node_id] = self._full.get(node_id, frozenset()) | {self._shard.store.part_of(key)}
+            self._full[node_id] = self._full.get(node_id, frozenset()) | {self._store.part_of(key)}
         if node_id in holders.in_line or node_id not in holders.owners:
             return
         if node_id in self._ownership.configuration.lagging:
@@ -84,7 +97,7 @@ class Refusals:
         if has_older or self.is_last_copy(node_id, key):
             return False
         # Writes that need no memory must work, such as the pops that end the shortage.
-        return not (is_in_line and self._shard.growth.has_grown(key))
+        return not (is_in_line and self._growth.has_grown(key))
 
     def swept(self, short: Iterable[str]) -> None:
         """Clears `lacks_room` after a full comparison, unless a journaled partition is `short` of copies."""
@@ -101,4 +114,4 @@ class Refusals:
         self.failed.clear()
 
     def _is_journaled(self, key: str) -> bool:
-        return self._shard.namespaces.of(key).guarantee is Guarantee.DURABLE
+        return self._namespaces.of(key).guarantee is Guarantee.DURABLE

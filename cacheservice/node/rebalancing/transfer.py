@@ -8,6 +8,7 @@ from functools import partial
 from itertools import compress, starmap
 from operator import lt, ne
 
+from cacheservice.clock import Clock
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.batches.entry_block import EntryBlock, keys_and_versions
 from cacheservice.node.cluster.peers import timeout_for_size_ms
@@ -20,6 +21,7 @@ from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches, blocks_o
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import Steps, chunks
 
 KEYS_PER_COMPARISON = 1_000
@@ -39,6 +41,8 @@ class Transfer:
     def __init__(
         self,
         shard: Shard,
+        scheduler: Scheduler,
+        clock: Clock,
         transport: Transport,
         pacer: Pacer,
         copies: LargeCopies,
@@ -52,6 +56,8 @@ class Transfer:
         self.accepted = 0
         """Number of entries and tombstones that other nodes have accepted."""
         self._shard = shard
+        self._scheduler = scheduler
+        self._clock = clock
         self._transport = transport
         self._pace = pacer.sent
         self._copies = copies
@@ -113,7 +119,7 @@ class Transfer:
     ) -> list[str]:
         """Calls `differing` for one group of the keys after another, with the versions of that moment."""
         missing: list[str] = []
-        groups = Steps(self._shard.scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS))
+        groups = Steps(self._scheduler, "handoff", chunks(keys, MAX_BATCH_KEYS))
 
         async def compare() -> None:
             async for group in groups:
@@ -162,7 +168,7 @@ class Transfer:
         *,
         if_room: bool,
     ) -> None:
-        async for planned, size in Steps(self._shard.scheduler, "handoff", outgoing):
+        async for planned, size in Steps(self._scheduler, "handoff", outgoing):
             batch = self._without_groups(planned)
             if not batch:
                 continue
@@ -220,7 +226,7 @@ class Transfer:
 
     def _is_current(self, change: Change) -> bool:
         """False if the entry was replaced after it was read. That write went to all owners."""
-        self._shard.sweep_key(change.key, self._shard.clock.now_ms())
+        self._shard.sweep_key(change.key, self._clock.now_ms())
         return self._shard.version(change.key) == change.version
 
     def _without_groups(self, changes: Sequence[Change]) -> Sequence[Change]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from random import Random
 from zlib import crc32
 
 from cacheservice.clock import Clock
@@ -28,13 +29,13 @@ from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.peers import Peers, attempt_ms
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.invalidation.coordination import Invalidations
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.outbox_records import GAP, PREFIX, TAG, OutboxRecord
 from cacheservice.node.regions.arrival import is_repetition
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, Members
 from cacheservice.node.regions.messages import Action, Request
 from cacheservice.node.regions.modes import modes_in
 from cacheservice.node.regions.outbox.outbox import Outbox
-from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import (
     FLUSHED_KINDS,
     InvalidationResult,
@@ -50,7 +51,9 @@ class RegionInvalidations:
 
     def __init__(
         self,
-        shard: Shard,
+        namespaces: Namespaces,
+        random: Random,
+        next_version: Callable[[], int],
         clock: Clock,
         outbox: Outbox,
         members: Members,
@@ -60,7 +63,9 @@ class RegionInvalidations:
         refill: Callable[[str], None],
     ) -> None:
         """`refill` starts warming from the named region, after a gap."""
-        self._shard = shard
+        self._namespaces = namespaces
+        self._random = random
+        self._next_version = next_version
         self._clock = clock
         self._outbox = outbox
         self._members = members
@@ -74,7 +79,7 @@ class RegionInvalidations:
     ) -> InvalidationResult:
         """Executes a client's invalidation here, and queues it for the other regions."""
         record_kind, here, removed = PREFIX if kind is RangeKind.PREFIX else TAG, self._outbox.here, 0
-        hold, outcome = self._shard.random.getrandbits(62), REFUSED
+        hold, outcome = self._random.getrandbits(62), REFUSED
         while (left_ms := deadline - self._clock.now_ms()) > 0:
             term = self._members.ownership.term
             try:
@@ -84,7 +89,7 @@ class RegionInvalidations:
                     kind, patterns, self._left_ms(deadline), over_ms
                 )
                 removed, outcome = removed + result.removed, APPLIED
-                stamps = {pattern: self._shard.next_version() for pattern in patterns}
+                stamps = {pattern: self._next_version() for pattern in patterns}
                 records = [
                     OutboxRecord(record_kind, pattern, stamp, stamp, here, over_ms=over_ms, hold_id=hold)
                     for pattern, stamp in stamps.items()
@@ -107,14 +112,14 @@ class RegionInvalidations:
         outbox = self._outbox
         for each in tombstones:
             if each.kind in (RangeKind.TAG, RangeKind.PREFIX, RangeKind.DATABASE_0, RangeKind.VOLATILE_TAG):
-                kind, stamp = PREFIX if each.kind is RangeKind.PREFIX else TAG, self._shard.next_version()
+                kind, stamp = PREFIX if each.kind is RangeKind.PREFIX else TAG, self._next_version()
                 name = DATABASE_0_TAG if each.kind is RangeKind.DATABASE_0 else each.pattern
                 outbox.share(
                     outbox.add(OutboxRecord(kind, name, stamp, stamp, outbox.here), self._clock.now_ms())
                 )
         for flush in self._invalidations.flusher.repeated():
             if flush.kind in (RangeKind.TAG, RangeKind.PREFIX):
-                kind, stamp = PREFIX if flush.kind is RangeKind.PREFIX else TAG, self._shard.next_version()
+                kind, stamp = PREFIX if flush.kind is RangeKind.PREFIX else TAG, self._next_version()
                 record = OutboxRecord(kind, flush.pattern, stamp, stamp, outbox.here, over_ms=flush.over_ms)
                 outbox.share(outbox.add(record, self._clock.now_ms()))
 
@@ -159,7 +164,7 @@ class RegionInvalidations:
                 patterns.setdefault((kind, record.over_ms if kind in FLUSHED_KINDS else 0), []).append(
                     record.name
                 )
-            elif record.kind == PREFIX and modes_in(self._shard.namespaces, record.name):
+            elif record.kind == PREFIX and modes_in(self._namespaces, record.name):
                 patterns.setdefault((RangeKind.SHARED_PREFIX, record.over_ms), []).append(record.name)
 
         async def remove(kind: RangeKind, over_ms: int, names: list[str]) -> None:

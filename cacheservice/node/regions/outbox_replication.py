@@ -26,6 +26,7 @@ from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import shared_ring
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import Steps
 
 PAUSE_SECONDS = 0.05
@@ -56,6 +57,7 @@ class OutboxReplication:
     def __init__(
         self,
         shard: Shard,
+        scheduler: Scheduler,
         clock: Clock,
         outbox: Outbox,
         members: Members,
@@ -67,6 +69,7 @@ class OutboxReplication:
         """`has_offers`: whether this node still has writes from the losing side of a partition to merge."""
         self.backups = Backups(outbox, backup_bytes)
         self._shard = shard
+        self._scheduler = scheduler
         self._clock = clock
         self._outbox = outbox
         self._members = members
@@ -287,9 +290,7 @@ class OutboxReplication:
         """Commits the present state of the keys with their records. A failure makes them `unshared` again."""
         unshared = self._outbox.unshared
         due = (slot for slot in slots if slot in unshared and self._ownership.may_serve((slot.record.name,)))
-        async for changes, _ in Steps(
-            self._shard.scheduler, "regions", batches(map(self._confirmation, due))
-        ):
+        async for changes, _ in Steps(self._scheduler, "regions", batches(map(self._confirmation, due))):
             budget = RequestBudget(self._clock, self._clock.now_ms() + MEMBER_TIMEOUT_MS, 0)
             await resolve(self._primary.commit(budget, changes))
 

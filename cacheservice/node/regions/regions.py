@@ -57,7 +57,7 @@ class Regions(ClusterObserver):
         self, config: RegionsConfig, node: Node, transport: MemberTransport, region_transport: RegionTransport
     ) -> None:
         """Becomes the observer of the node, which must not be running yet."""
-        shard, clock, ownership = node.shard, node.shard.clock, node.ownership
+        shard, clock, scheduler, ownership = node.shard, node.clock, node.scheduler, node.ownership
         agreement, primary, invalidations = node.agreement, node.primary, node.invalidations
         self._shard = shard
         self._clock = clock
@@ -76,6 +76,7 @@ class Regions(ClusterObserver):
         links = {peer.name: Link(peer, region_transport, clock) for peer in outbox.peers}
         self.outbox_replication = OutboxReplication(
             shard,
+            scheduler,
             clock,
             outbox,
             members,
@@ -85,10 +86,23 @@ class Regions(ClusterObserver):
             agreement.reconsider,
         )
         node.observe(Recorder(shard, clock, outbox, self.outbox_replication.backups), self)
-        self._comparison = Comparison(shard, clock, outbox, members, links, invalidations, self._authority)
-        self._warming = warming = Warming(shard, clock, outbox, members, links, config.warm_bytes_per_second)
+        self._comparison = Comparison(
+            shard, scheduler, clock, outbox, members, links, invalidations, self._authority
+        )
+        self._warming = warming = Warming(
+            shard, scheduler, clock, outbox, members, links, config.warm_bytes_per_second
+        )
         self._invalidations = RegionInvalidations(
-            shard, clock, outbox, members, node.peers, agreement, invalidations, warming.begin
+            node.namespaces,
+            shard.random,
+            shard.next_version,
+            clock,
+            outbox,
+            members,
+            node.peers,
+            agreement,
+            invalidations,
+            warming.begin,
         )
         self._senders = [
             Sender(

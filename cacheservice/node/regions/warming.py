@@ -26,6 +26,7 @@ from cacheservice.node.regions.modes import RegionMode, mode_of, modes_in
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Slot
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import version_of
+from cacheservice.util.scheduler import Scheduler
 
 PARTS = (1 / 16, 1 / 4, 1.0)
 """The hottest fractions of the entries, in the order of pulling. They overlap, because ranks change."""
@@ -47,6 +48,7 @@ class Warming:
     def __init__(
         self,
         shard: Shard,
+        scheduler: Scheduler,
         clock: Clock,
         outbox: Outbox,
         members: Members,
@@ -54,6 +56,7 @@ class Warming:
         bytes_per_second: int,
     ) -> None:
         self._shard = shard
+        self._scheduler = scheduler
         self._clock = clock
         self._outbox = outbox
         self._members = members
@@ -168,7 +171,7 @@ class Warming:
         return Response(entries=entries, cursor=cursor._replace(position=segment[0], offset=0))
 
     async def _pause(self, term: int) -> None:
-        await self._shard.scheduler.pause("regions")
+        await self._scheduler.pause("regions")
         self._require_serving(term)
 
     def _require_serving(self, term: int) -> None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from math import inf
 
+from cacheservice.clock import Clock
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
@@ -28,6 +29,7 @@ from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, Transfer
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import Steps, chunks
 
 PAUSE_SECONDS = 1.0
@@ -53,6 +55,8 @@ class AntiEntropy:
     def __init__(
         self,
         shard: Shard,
+        scheduler: Scheduler,
+        clock: Clock,
         ownership: Ownership,
         agreement: Agreement,
         transfer: Transfer,
@@ -64,6 +68,8 @@ class AntiEntropy:
         self.under_replicated = dict.fromkeys(shard.store.parts, 0)
         """By store partition: about how many entries of this primary lack a copy."""
         self._shard = shard
+        self._scheduler = scheduler
+        self._clock = clock
         self._ownership = ownership
         self._agreement = agreement
         self._transfer = transfer
@@ -110,7 +116,7 @@ class AntiEntropy:
                     await self.follow_reads()
             elif is_needed:  # These reads may be days old.
                 for part in self._shard.store.parts.values():
-                    async for _ in Steps(self._shard.scheduler, "repair", part.take_reads()):
+                    async for _ in Steps(self._scheduler, "repair", part.take_reads()):
                         pass
             was_needed = is_needed
 
@@ -131,7 +137,7 @@ class AntiEntropy:
         for part in self._shard.store.parts.values():
             evictions = part.stats.evictions
             async for keys in Steps(
-                self._shard.scheduler, "repair", _grouped(part.take_reads()) if part.evicts else ()
+                self._scheduler, "repair", _grouped(part.take_reads()) if part.evicts else ()
             ):
                 if not keys:
                     continue
@@ -142,7 +148,7 @@ class AntiEntropy:
 
     async def _report_as_replica(self, keys: list[str], term: int) -> None:
         by_holder: dict[str, list[str]] = {}
-        async for part in Steps(self._shard.scheduler, "repair", chunks(keys)):
+        async for part in Steps(self._scheduler, "repair", chunks(keys)):
             add_by_holder(self._shard.node_id, self._ownership, part, by_holder)
         for node_id, read in by_holder.items():
             await self._transfer.held(node_id, read, term, are_used=True)
@@ -151,13 +157,13 @@ class AntiEntropy:
         pause_until = 0
         while True:
             await asyncio.sleep(PAUSE_SECONDS)
-            handoff, now = self._ownership.configuration.full_handoff, self._shard.clock.now_ms()
+            handoff, now = self._ownership.configuration.full_handoff, self._clock.now_ms()
             has_moved = self._has_moved()
             if has_moved or (now >= pause_until and (self.may_lack_copies() or self._refusals.lacks_room)):
                 seen = self.dropped()
                 with suppress(PeerUnreachable, _Interrupted):
                     seconds = await self._sweep(has_moved=has_moved) / SWEPT_KEYS_PER_SECOND
-                    pause_until = self._shard.clock.now_ms() + int(min(seconds, MAX_PAUSE_SECONDS) * 1_000)
+                    pause_until = self._clock.now_ms() + int(min(seconds, MAX_PAUSE_SECONDS) * 1_000)
                     self._swept_dropped, self._swept_handoff = seen, handoff
 
     async def _sweep(self, *, has_moved: bool) -> int:
@@ -169,7 +175,7 @@ class AntiEntropy:
         for name, part in parts.items():
             hottest = map(self._hottest_and_newest, part.ranked_keys())
             async for keys in Steps(
-                self._shard.scheduler, "repair", _grouped(hottest) if has_moved and part.evicts else ()
+                self._scheduler, "repair", _grouped(hottest) if has_moved and part.evicts else ()
             ):
                 await self._repair(keys, handoff, are_read=True)
             seen += await self._sweep_part(name, part, handoff, is_thorough=is_thorough)
@@ -190,7 +196,7 @@ class AntiEntropy:
         seen = missing = 0
         full: set[str] = set()
         async for position, keys in Steps(
-            self._shard.scheduler, "repair", part.ranked_keys_around(self._positions[name])
+            self._scheduler, "repair", part.ranked_keys_around(self._positions[name])
         ):
             self._positions[name] = position
             restored, lacking = await self._repair(keys, handoff, are_read=False, full=full)
@@ -236,7 +242,7 @@ class AntiEntropy:
     ) -> tuple[int, int]:
         restored, missing = 0, set[str]()
         by_replica: dict[str, list[str]] = {}
-        async for part in Steps(self._shard.scheduler, "repair", chunks(keys)):
+        async for part in Steps(self._scheduler, "repair", chunks(keys)):
             add_by_replica(self._shard, self._ownership, part, by_replica)
         self._check_term(term)
         for node_id, own in by_replica.items():
@@ -267,7 +273,7 @@ class AntiEntropy:
                 elif change is not None:
                     missing.add(key)
 
-        async for batch, _ in Steps(self._shard.scheduler, "repair", batches(fitting())):
+        async for batch, _ in Steps(self._scheduler, "repair", batches(fitting())):
             self._check_term(term)
             sent = [each.key for each in batch]
             missing.update(await self._transfer.send(node_id, sent, term, if_room=if_room))

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.configuration import Configuration, covering
 from cacheservice.node.cluster.ownership import Ownership
@@ -28,6 +29,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store
 from cacheservice.store.prefixes import Prefixes
 from cacheservice.store.stripes import next_stripes
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import Steps, chunks
 
 KEYS_PER_ROUND = 16_384
@@ -42,7 +44,10 @@ class Orphans:
 
     def __init__(
         self,
+        node_id: str,
         shard: Shard,
+        scheduler: Scheduler,
+        clock: Clock,
         ownership: Ownership,
         transport: Transport,
         in_flight: InFlight,
@@ -56,6 +61,9 @@ class Orphans:
         """The prefixes that were scanned while this node was out, until it has pruned them."""
         self._position = self._joined = 0
         self._shard = shard
+        self._node_id = node_id
+        self._scheduler = scheduler
+        self._clock = clock
         self._ownership = ownership
         self._transport = transport
         self._in_flight = in_flight
@@ -109,23 +117,23 @@ class Orphans:
 
     async def catch_up(self) -> None:
         """Prunes what is `due`, while its keys have primaries. Raises NotReady; the next call continues."""
-        while self.due and not self._ownership.configuration.awaits_excluded(self._shard.node_id):
+        while self.due and not self._ownership.configuration.awaits_excluded(self._node_id):
             self._position = await self._prune(self.due, self._ownership.term, self._position, TIMEOUT_MS)
             if not self._position:
                 self.due = ()
 
     async def _prune(self, prefixes: tuple[str, ...], term: int, position: int, timeout_ms: int) -> int:
-        shard, prefix = self._shard, Prefixes(prefixes).common
+        prefix = Prefixes(prefixes).common
         parts = [part for part in self._parts_with_copies(prefix) if part.evicts]
         copies: dict[str, dict[str, int]] = {}
-        seen, until = 0, shard.clock.now_ms() + ROUND_MS
+        seen, until = 0, self._clock.now_ms() + ROUND_MS
         while True:
-            await shard.scheduler.pause("scan")
+            await self._scheduler.pause("scan")
             self._check(term)
             position, found = next_stripes(parts, prefix, position)
-            add_by_primary(shard.node_id, self._ownership, found, prefixes, copies)
+            add_by_primary(self._node_id, self._ownership, found, prefixes, copies)
             seen += len(found)
-            if not position or seen >= KEYS_PER_ROUND or shard.clock.now_ms() >= until:
+            if not position or seen >= KEYS_PER_ROUND or self._clock.now_ms() >= until:
                 break
         comparisons = (self._compare(*each, term, timeout_ms) for each in copies.items())
         for failure in await asyncio.gather(*comparisons, return_exceptions=True):
@@ -141,19 +149,19 @@ class Orphans:
         if ":" not in prefix:
             return list(shard.store.parts.values())
         is_elsewhere = (
-            shard.colocation.namespace_of(prefix) and shard.node_id not in ownership.holders(prefix).replicas
+            shard.colocation.namespace_of(prefix) and self._node_id not in ownership.holders(prefix).replicas
         )
         return [] if is_elsewhere else [shard.part(prefix)]
 
     async def _compare(self, primary: str, versions: dict[str, int], term: int, timeout_ms: int) -> None:
         """Drops the entries that the primary lacks, unless a write has replaced them meanwhile."""
         shard = self._shard
-        async for keys in Steps(shard.scheduler, "scan", chunks(versions, KEYS_PER_COMPARISON)):
+        async for keys in Steps(self._scheduler, "scan", chunks(versions, KEYS_PER_COMPARISON)):
             held = await self._transport.held(primary, keys, term=term, are_used=False, timeout_ms=timeout_ms)
             if NOT_DURABLE in held:
                 raise NotReady(f"{primary} cannot write its journal; retry")
             orphans = [key for key, version in zip(keys, held, strict=True) if not version]
-            async for part in Steps(shard.scheduler, "scan", chunks(orphans)):
+            async for part in Steps(self._scheduler, "scan", chunks(orphans)):
                 self._check(term)
                 for key in part:
                     if shard.stored_version(key) == versions[key]:
@@ -161,4 +169,4 @@ class Orphans:
 
     def _check(self, term: int) -> None:
         if term != self._ownership.term or not self._ownership.is_serving() or self._has_offers():
-            raise NotReady(f"{self._shard.node_id} does not serve in the term of the scan; retry")
+            raise NotReady(f"{self._node_id} does not serve in the term of the scan; retry")

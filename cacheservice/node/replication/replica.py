@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import groupby
 
+from cacheservice.clock import Clock
 from cacheservice.errors import NotOnDisk, NotReady
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.batches.entry_block import EntryBlock, keys_and_versions
@@ -24,6 +25,7 @@ from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import DOUBT_MS
 from cacheservice.store import source_version_of
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import KEYS_PER_STEP
 
 LARGEST_OVERHEAD = 4_096
@@ -40,6 +42,8 @@ class Replica:
         self,
         node_id: str,
         shard: Shard,
+        scheduler: Scheduler,
+        clock: Clock,
         ownership: Ownership,
         agreement: Agreement,
         spare_replicas: SpareReplicas,
@@ -57,18 +61,20 @@ class Replica:
         self.observer = CommitObserver()
         self._node_id = node_id
         self._shard = shard
+        self._scheduler = scheduler
+        self._clock = clock
         self._ownership = ownership
         self._agreement = agreement
         self._spare_replicas = spare_replicas
         self._has_offers = has_offers
         self._replicator = replicator
         self._was_scanned = was_scanned
-        self._refused_until = shard.clock.now_ms()
+        self._refused_until = clock.now_ms()
 
     @property
     def refuses_in_doubt(self) -> bool:
         """Whether this node has lately refused entries that an evicted range tombstone may cover."""
-        return self._shard.clock.now_ms() < self._refused_until and self._shard.range_tombstones.has_doubts()
+        return self._clock.now_ms() < self._refused_until and self._shard.range_tombstones.has_doubts()
 
     @property
     def has_former_fallbacks(self) -> bool:
@@ -127,7 +133,7 @@ class Replica:
             ):
                 policy = shard.namespaces.of(key)
                 if policy.journal or not policy.evicts or policy.guarantee is not Guarantee.VOLATILE:
-                    self._refused_until = shard.clock.now_ms() + DOUBT_MS
+                    self._refused_until = self._clock.now_ms() + DOUBT_MS
                     raise NotReady("this node gets more invalidations than it can remember; raise max_memory")
                 certain[row] = change.with_entry(None)
                 certain[row].kind = ABSENCE
@@ -236,7 +242,7 @@ class Replica:
                 shard.drop_unowned(key)
             else:  # This node may be a stand-in now. A partial handoff verifies only the listed keys.
                 self._replicator.missed.written(key, holders)
-        shard.scheduler.call_soon("repair", self._drop_former_fallbacks)
+        self._scheduler.call_soon("repair", self._drop_former_fallbacks)
 
     def versions(
         self, keys: Sequence[str], sender: str, term: int, *, are_used: bool, timeout_ms: int

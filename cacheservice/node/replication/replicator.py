@@ -34,6 +34,7 @@ from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import Group
 from cacheservice.telemetry.latency import CALL_WAITS, REPLICAS
+from cacheservice.util.scheduler import Scheduler
 
 TIMEOUTS_PER_REQUEST: Final = 4
 """Number of replication timeouts after which a request counts as lost, even if its node responds to pings."""
@@ -96,6 +97,7 @@ class Replicator:
     def __init__(
         self,
         shard: Shard,
+        scheduler: Scheduler,
         clock: Clock,
         transport: Transport,
         ownership: Ownership,
@@ -107,13 +109,16 @@ class Replicator:
         """A replica counts as late after `timeout_ms`, or after half of the write's own timeout."""
         self.failures = 0
         """Number of changes that a replica has missed or refused."""
-        self.hints = Debts(shard, ownership)
+        node_id, budgets = shard.node_id, shard.budgets
+        self.hints = Debts(node_id, scheduler, budgets, ownership)
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
-        self.missed = MissedKeys(shard, ownership)
+        self.missed = MissedKeys(node_id, scheduler, budgets, shard.completions, ownership)
         self.forked = ForkedWrites(shard, clock, ownership)
         self.in_flight = InFlight()
         self.window = window
-        self.refusals = Refusals(shard, ownership, agreement, self.hints)
+        self.refusals = Refusals(
+            shard.namespaces, shard.store, shard.growth, budgets, ownership, agreement, self.hints
+        )
         self.copies = LargeCopies(
             shard, transport, ownership, pacer, self.refusals, self.hints.add, self.replicate
         )

@@ -106,7 +106,10 @@ class Coordinator:
         """Whether the latest forwarded reads were large. The transport then decides how many may meet."""
         self._create_future: Callable[[], asyncio.Future[Any]] | None = None
         primary.reroute = self._reroute
-        primary.enqueue = WindowQueue(shard, primary.window, router, self._resume, self.spawn).add
+        queue = WindowQueue(
+            shard.account, shard.max_response_bytes, primary.window, router, self._resume, self.spawn
+        )
+        primary.enqueue = queue.add
 
     def execute(
         self, operations: Sequence[Operation], timeout_ms: int, may_gather: bool = True

@@ -22,7 +22,6 @@ from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.operations import Operation, Result, keys_of, result_bytes
 from cacheservice.node.replication.window import Window
 from cacheservice.node.requests.routing import MAX_HOPS, Router
-from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
 
 RESERVED_MS: Final = 1_000
@@ -68,13 +67,16 @@ class WindowQueue:
 
     def __init__(
         self,
-        shard: Shard,
+        account: Callable[[], str],
+        max_response_bytes: int,
         window: Window,
         router: Router,
         begin: Callable[[RequestBudget, Sequence[Operation]], Part],
         spawn: Callable[[Coroutine[Any, Any, list[Result]]], Deferred[list[Result]]],
     ) -> None:
-        self._shard = shard
+        """`account` returns the account of the present request's caller."""
+        self._account = account
+        self._max_response_bytes = max_response_bytes
         self._window = window
         self._router = router
         self._begin = begin
@@ -87,7 +89,7 @@ class WindowQueue:
         self, budget: RequestBudget, operations: Sequence[Operation], begun: Part
     ) -> Deferred[list[Result]]:
         """Queues the operations that have not `begun`. Returns the results of all."""
-        request = _Request(budget, operations[begun[0] :], self._shard.account())
+        request = _Request(budget, operations[begun[0] :], self._account())
         self._add_part(request, begun[1])
         self._lines.setdefault(request.line, OrderedDict())[request] = None
         self._count(request, 1)
@@ -104,7 +106,7 @@ class WindowQueue:
         self._remove(request)
         results = [result for part in request.parts for result in await resolve(part)]
         results += [self._router.final_result(budget, each, no_room(budget)) for each in request.rest]
-        return fit_results(operations, results, self._shard.max_response_bytes)
+        return fit_results(operations, results, self._max_response_bytes)
 
     def _schedule(self) -> None:
         if not self._is_scheduled:

@@ -11,8 +11,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import Postponed
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.operations import Result, Transaction, is_postponed
-from cacheservice.node.shard.shard import Shard
-from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
+from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES, Unconfirmed
 from cacheservice.node.transactions.time_share import TimeShare
 
 MAX_QUEUED_MS: Final = 250
@@ -24,8 +23,10 @@ Outcome = MaybeDeferred[list[Result]] | None
 class TransactionQueue:
     """Queues postponed transactions. Those on slow keys have their own queue, and hold up no others."""
 
-    def __init__(self, shard: Shard, clock: Clock, share: TimeShare, queued: dict[str, int]) -> None:
-        self._shard = shard
+    def __init__(
+        self, unconfirmed: Unconfirmed, clock: Clock, share: TimeShare, queued: dict[str, int]
+    ) -> None:
+        self._unconfirmed = unconfirmed
         self._clock = clock
         self._share = share
         self._queued = queued
@@ -56,12 +57,12 @@ class TransactionQueue:
             return apply()
 
     def _is_behind_group(self, operation: Transaction) -> bool:
-        is_large = self._shard.unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES)
+        is_large = self._unconfirmed.links_more_than(operation.writes, MAX_LINKED_BYTES)
         return is_large or any(key in self._queued for key in operation.writes)
 
     def _contended_key(self, operation: Transaction) -> str:
         """Returns the written key with the most queued, or else unconfirmed, transactions."""
-        queued, unconfirmed = self._queued, self._shard.unconfirmed.by_key
+        queued, unconfirmed = self._queued, self._unconfirmed.by_key
         keys = operation.writes or operation.keys
         return max(keys, key=lambda key: (queued.get(key, 0), len(unconfirmed.get(key, ()))))
 
@@ -79,7 +80,7 @@ class TransactionQueue:
 
     async def _wait_for_replicas(self, operation: Transaction, max_bytes: int, until: int) -> None:
         """Waits until at most `max_bytes` of other keys would have to travel with the transaction."""
-        unconfirmed = self._shard.unconfirmed
+        unconfirmed = self._unconfirmed
         while unconfirmed.links_more_than(operation.writes, max_bytes):
             unconfirmed.shrunk.clear()
             async with asyncio.timeout((until - self._clock.now_ms()) / 1_000):

@@ -32,7 +32,7 @@ class Transactions:
         self.time_share = TimeShare()
         self.queued: dict[str, int] = {}
         """By key, the number of transactions that wait for its group. New ones must not overtake them."""
-        self._queue = TransactionQueue(shard, clock, self.time_share, self.queued)
+        self._queue = TransactionQueue(shard.unconfirmed, clock, self.time_share, self.queued)
         self._in_turn: Transaction | None = None
 
     def execute(

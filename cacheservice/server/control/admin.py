@@ -87,7 +87,7 @@ class AdminServicer:
         stores = list(parts.values())
         usage = await self._node.sweeps.usage(MAX_REPORTED_NAMESPACES)
         namespaces = await _namespaces(usage, self._node)
-        scheduler = self._node.shard.scheduler
+        scheduler = self._node.scheduler
         await scheduler.pause("statistics")
         slow_calls = self._slow_calls()
         await scheduler.pause("statistics")
@@ -177,7 +177,7 @@ class AdminServicer:
         largest = await sweeps.largest(decode.keys_limit(request))
         response = pb.BigKeysResponse()
         for key, size in largest:
-            await self._node.shard.scheduler.pause("big keys")
+            await self._node.scheduler.pause("big keys")
             response.keys.add(key=key, bytes=size, element_count=sweeps.element_count(key))
         return response
 
@@ -223,10 +223,10 @@ class AdminServicer:
 
 async def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb.NamespaceUsage]:
     """Joins the sizes of namespaces with their read counters. A namespace may have only one of the two."""
-    await node.shard.scheduler.pause("statistics")
+    await node.scheduler.pause("statistics")
     rows, traffic = [], node.shard.traffic()
     for name in dict.fromkeys((*usage, *(name for name, counters in traffic.items() if any(counters.reads)))):
-        await node.shard.scheduler.pause("statistics")
+        await node.scheduler.pause("statistics")
         entries, size, saved = usage.get(name, (0, 0, 0))
         counters = traffic.get(name) or TrafficCounters()
         rows.append(

@@ -92,7 +92,7 @@ class ClusterServicer:
 
     def _keys_with(self, holds: Callable[[NamespacePolicy], bool]) -> dict[str, Any]:
         """Returns the fields that tell clients for which namespaces something holds."""
-        namespaces = self._node.shard.namespaces
+        namespaces = self._node.namespaces
         by_default = holds(namespaces.default)
         exceptions = [name for name, policy in namespaces.by_name.items() if holds(policy) != by_default]
         return {"by_default": by_default, "exceptions": sorted(exceptions)}

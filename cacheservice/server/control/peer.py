@@ -158,7 +158,7 @@ class PeerServicer:
     ) -> _Response:
         # A batch may need the compression dictionary of an earlier one, so batches must be decoded in order.
         # They are, because each is decoded in its first step, and a job's steps run in the order queued.
-        await self._node.shard.scheduler.pause("handoff")
+        await self._node.scheduler.pause("handoff")
         sent = request.hand_over
         accept = partial(
             self._node.receiver.accept_handoff,
@@ -182,7 +182,7 @@ class PeerServicer:
         # The entries' ages decide between conflicting writes, so count them from the time of sending.
         left_ms = remaining_ms(request.timeout_ms, request.deadline_ms) or 0
         sent_at = self._node.now_ms() - max(0, request.timeout_ms - left_ms)
-        await self._node.shard.scheduler.pause("merge")
+        await self._node.scheduler.pause("merge")
         changes = replication.from_proto(offer.copies, sent_at, self._exchange.replica_bounds)
         kind = OfferKind.FOREIGN if offer.adds else OfferKind.COPIES if offer.are_copies else OfferKind.WRITES
         kind = OfferKind.LINKED if offer.are_linked else kind

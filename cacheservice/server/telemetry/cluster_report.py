@@ -55,7 +55,7 @@ class ClusterReport:
         self._shows_keys = settings.http_keys == "shown"
         self._timeout = max(STATS_TIMEOUT_SECONDS, settings.forward_timeout_seconds)
         self._node = node
-        self._pause = partial(node.shard.scheduler.pause, _JOB)
+        self._pause = partial(node.scheduler.pause, _JOB)
         self._shares_of = lru_cache(maxsize=1)(Ring.shares)  # It looks at every virtual node.
         self._gossip = gossip
         self._channels = channels

@@ -93,7 +93,7 @@ class DatabaseSizes:
 
     async def _count(self) -> list[RedisDatabase]:
         node = self._node
-        store, scheduler = node.shard.store, node.shard.scheduler
+        store, scheduler = node.shard.store, node.scheduler
         self._recounts_at = 0.0 if len(store) < FEW_ENTRIES else monotonic() + RECOUNT_MS / 1_000
         tallies: defaultdict[int, list[float]] = defaultdict(lambda: [0, 0, 0])
         await scheduler.pause("statistics")

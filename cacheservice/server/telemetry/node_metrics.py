@@ -103,7 +103,7 @@ class NodeMetrics:
 
     async def collect(self) -> list[Metric]:
         """Returns the current values of all metrics, which it reads in short steps."""
-        scheduler = self._node.shard.scheduler
+        scheduler = self._node.scheduler
         usage = await self._node.sweeps.usage(MAX_NAMESPACES)
         series = Series(self._started, time.time_ns())
         for add in (
@@ -744,7 +744,7 @@ class NodeMetrics:
         )
 
     def _jobs(self, series: Series) -> None:
-        jobs = self._node.shard.scheduler.stats
+        jobs = self._node.scheduler.stats
         series.counter(
             "cacheservice.job.cpu_time",
             "s",

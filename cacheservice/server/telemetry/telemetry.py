@@ -114,7 +114,7 @@ class NodeTelemetry:
         explainer: Explainer,
     ) -> None:
         """Starts collecting metrics from the given components, and pushing them if configured."""
-        self.scheduler = node.shard.scheduler
+        self.scheduler = node.scheduler
         self.scheduler.on_long_step = self.slow_calls.add_step
         if not self._is_enabled:
             return

@@ -77,9 +77,9 @@ class Tracker:
         """The readers that get all changes, whatever they have read."""
         self._node = node
         self._watches = watches
-        self._budget = node.shard.budgets.add_held("tracking clients", MAX_READER_BYTES)
+        self._budget = node.budgets.add_held("tracking clients", MAX_READER_BYTES)
         self._table: BudgetedTable[str, str] = BudgetedTable(
-            node.shard.budgets, "readers of keys", MAX_TABLE_BYTES, self.key_changed, is_held=True
+            node.budgets, "readers of keys", MAX_TABLE_BYTES, self.key_changed, is_held=True
         )
         """Ids by key. Those of closed readers stay, and may cost their next owner a needless message."""
         self._readers: dict[str, Reader] = {}

@@ -30,7 +30,7 @@ def test_large_collections_are_written_in_steps() -> None:
         key: pack(Entry(edit.value(bytes(2)), 1, 0, collection=True)) for key, edit in edits.items() if edit
     }
     shard = Shard("n1", Store(1 << 20), ManualClock(), Namespaces(), Random(1))
-    page = PageWriter(shard, ["members", "elements", "scores"], [], 1 << 20)
+    page = PageWriter(shard.compression, shard.random, ["members", "elements", "scores"], [], 1 << 20)
     page.add(found, bound_at(0), bound_at(1 << 64), 0)
     assert max(page.write_contents(10)) <= 512
     columns = {

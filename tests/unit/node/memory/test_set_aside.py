@@ -42,7 +42,7 @@ class Site:
         shard.budgets.accounts = Accounts({}, ["blog", "shop"])
         quota = Quota("blog", ("blog:", "jobs:blog:"), QUOTA)
         self.quotas = Quotas(store, self.clock, lambda: [quota], Counter(), shard.quota_usage)
-        self.pins = Pins(shard)
+        self.pins = Pins(store, self.clock, shard.budgets, shard.quota_usage)
 
     def fill(self, prefix: str, count: int) -> None:
         for number in range(count):

@@ -74,6 +74,8 @@ def aliases_in(function: ast.AST, known: set[str], parts: set[str]) -> set[str]:
 
 def assignments(source: str, parts: set[str]) -> list[str]:
     """Returns the fields of the shard and its parts that the source assigns to."""
+    if not any(name in source for name in ("shard", *parts)):
+        return []
     found = []
     for scope in ast.parse(source).body:
         functions: list[ast.stmt] = scope.body if isinstance(scope, ast.ClassDef) else [scope]

@@ -371,7 +371,7 @@ CURSOR: Make = partial(
 
 def test_an_export_has_a_column_for_each_field_of_an_entry_that_is_not_listed() -> None:
     def row_of(entry: Entry) -> dict[str, Any]:
-        writer = PageWriter(new_shard(), list(COLUMNS), [], 1_000)
+        writer = PageWriter(new_shard().compression, Random(1), list(COLUMNS), [], 1_000)
         writer.add({b"k": pack(entry)}, bound_at(0), bound_at(1), NOW)
         list(writer.write_contents(NOW))
         page = export.page(writer, exporter.Cursor(b"", "", (0, 0), deque()), "").message()
