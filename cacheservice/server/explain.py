@@ -9,7 +9,7 @@ from cacheservice.keys import namespace_of
 from cacheservice.node.collections.encoding import kind_at
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.loading.leases import Leases
+from cacheservice.node.loading.loading import KeyFigures
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome, Release
 from cacheservice.node.shard.compression import size_of
@@ -91,7 +91,7 @@ class Explainer:
         )
         node.shard.sweep_key(key, now)  # Only its removal records why a hidden entry misses.
         packed = node.shard.store.peek(key, now)
-        response.loads.CopyFrom(_loads(node.shard.leases, key, now, has_entry=packed is not None))
+        response.loads.CopyFrom(_loads(node.shard.loading.explain(key, packed is not None), now))
         if packed is not None:
             response.entry.CopyFrom(_entry(packed, now))
         if outcome_of(packed, now) is GetOutcome.MISS:
@@ -105,17 +105,17 @@ class Explainer:
         return response
 
 
-def _loads(leases: Leases, key: str, now: int, *, has_entry: bool) -> explain_pb2.ExplainedLoads:
-    running = [(now - began) / 1_000 for began in leases.running_since(key)]
-    loads = explain_pb2.ExplainedLoads(
-        running_seconds=running, lease_expired=not running and leases.is_held(key)
+def _loads(loads: KeyFigures, now: int) -> explain_pb2.ExplainedLoads:
+    explained = explain_pb2.ExplainedLoads(
+        running_seconds=[(now - began) / 1_000 for began in loads.running_since],
+        lease_expired=loads.has_expired_lease,
     )
-    if past := leases.unstored(key):
-        loads.ended_seconds_ago = (now - past.ended_at) / 1_000
-        loads.failures, loads.reason = past.failures, past.reason
-    if pause := leases.pause_of(key, has_entry):
-        loads.paused_seconds = pause.retry_after_ms / 1_000
-    return loads
+    if loads.ended_at is not None:
+        explained.ended_seconds_ago = (now - loads.ended_at) / 1_000
+        explained.failures, explained.reason = loads.failures, loads.reason
+    if loads.paused_ms is not None:
+        explained.paused_seconds = loads.paused_ms / 1_000
+    return explained
 
 
 def _entry(packed: bytes, now: int) -> explain_pb2.ExplainedEntry:

@@ -48,7 +48,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
     ownership, agreement = node.ownership, node.agreement
     own_disk = [node.node_id] if node.progress().has_failing_disk else []
     kept = {name: part for name, part in node.shard.store.parts.items() if not part.evicts}
-    origins, now = node.shard.leases.origins, node.now_ms() / 1_000
+    origins = node.shard.loading.figures().origins
     return Facts(
         node.node_id,
         node.namespaces.guarantees,
@@ -80,8 +80,8 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
             for name, at in node.misses.permanent_evicted_at.items()
             if node.now_ms() - at < EVICTED_HOURS * 3_600_000
         ),
-        at_limit=origins.where(lambda origin: origin.is_at_limit(now)),
-        piling_up=origins.where(lambda origin: origin.is_piling_up(now)),
+        at_limit=frozenset(origin.name for origin in origins if origin.is_at_limit),
+        piling_up=frozenset(origin.name for origin in origins if origin.is_piling_up),
     )
 
 

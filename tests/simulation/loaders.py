@@ -119,7 +119,7 @@ class Caller:
             [answer] = answers
             if isinstance(answer, GetResult) and answer.is_awaited and answer.ticket != read.ticket:
                 read = Get(read.key, lease=read.lease, ticket=answer.ticket)
-                answers = await node.node.lease_waits.wait_for_loads(
+                answers = await node.node.waiting.wait_for_loads(
                     [read], answers, WAIT_MS, WAIT_MS + TIMEOUT_MS
                 )
         return answers

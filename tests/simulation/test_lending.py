@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import OriginBusy
-from cacheservice.node.loading.loading_read import LoadingRead
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import TO_LOAD, Get, GetResult, Result, Set
+from cacheservice.node.tasks import resolve
 from tests.simulation.fleet import Fleet
 from tests.simulation.marks import in_simulation
 from tests.simulation.virtual_time import run
@@ -52,9 +52,7 @@ class Threads:
         async def get_or_lease(host: SimNode) -> list[Result]:
             node, read = host.node, Get(key, lease=TO_LOAD)
             first = node.coordinator.execute([read], 5_000)
-            return await LoadingRead(
-                node.coordinator, node.lease_waits, host.clock, read, first, 5_000
-            ).future
+            return await resolve(node.waiting.get_or_lease(node.coordinator, read, first, 5_000))
 
         began = asyncio.get_running_loop().time()
         found = await self._call(get_or_lease)

@@ -150,7 +150,7 @@ def test_a_key_is_loaded_at_most_twice_if_its_owner_dies(seed: int) -> None:
             for number, loader in enumerate(loaders)
         ]
         await asyncio.sleep(0.01 + seed / 10)
-        if world.nodes[owner].node.shard.leases.held:
+        if world.nodes[owner].node.shard.loading.figures().held:
             world.crash(owner)
         found = await asyncio.gather(*reading)
         assert set(found) == {7}

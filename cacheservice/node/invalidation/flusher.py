@@ -197,7 +197,7 @@ class Flusher:
             is_new = flush not in self._began
             if is_new:
                 self._running[flush] = None
-                self._shard.settling.invalidated(_ramp(flush, began).tombstone)
+                self._shard.loading.invalidated(_ramp(flush, began).tombstone)
                 if (left_ms := began + flush.over_ms - now) > 0:
                     name = f"{plain_kind(flush.kind).name.lower()} {format_key(flush.pattern)}"
                     _log.info(

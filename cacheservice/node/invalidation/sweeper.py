@@ -91,7 +91,7 @@ class Sweeper:
     def _removed(self, key: str, tombstone: RangeTombstone) -> bool:
         self._shard.observer.invalidated(key, tombstone)
         if plain_kind(tombstone.kind) is RangeKind.TAG:  # A request for a lease names no tags.
-            self._shard.settling.changed(key)
+            self._shard.loading.changed(key)
         return self._is_primary(key)
 
 

@@ -1,1 +1,12 @@
-"""Decides who loads a missing value, who waits for it, and how many loads run at a time."""
+"""Decides who loads a missing value, who waits for it, and how many loads run at a time.
+
+The rest of the program uses three modules:
+
+- loading.py: `Loading`, which is `shard.loading`. It makes every decision, and never waits.
+- waiting.py: `Waiting`, which is `node.waiting`. It waits for other callers' loads and for permits.
+- messages.py: what nodes send each other to lend permits.
+
+Behind `Loading` are the leases (leases.py), the permits of each origin and their queue (origins.py,
+permits.py), the rate limits (load_limits.py) and the settle windows (settling.py). Behind `Waiting` are
+lease_waits.py, loading_read.py and lending.py. docs/design/loading.md gives the reasons for the rules.
+"""

@@ -12,9 +12,12 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.keys import namespace_of
 from cacheservice.limits import THREAD_HELD_BACK_SECONDS
 from cacheservice.node.batches.response_size import fit_results
-from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import MaybeDeferred
+from cacheservice.node.loading.interfaces import LoadingCalls
+from cacheservice.node.loading.leases import Leases
+from cacheservice.node.loading.origins import NodeOrigin
 from cacheservice.node.loading.waiting_nodes import key_hash
+from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.operations import (
     BLANK_TICKET,
     JOINS_QUERY,
@@ -26,8 +29,8 @@ from cacheservice.node.operations import (
     Operation,
     Result,
 )
-from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import Tasks, resolve
+from cacheservice.node.unreachable import PeerUnreachable
 from cacheservice.telemetry.latency import LOAD, WaitingFor
 
 WAITER_BYTES = 8 * 1024
@@ -67,18 +70,24 @@ class LeaseWaits:
 
     def __init__(
         self,
-        execute: Callable[[list[Get], int], Awaitable[list[Result]]],
-        transport: Transport,
-        shard: Shard,
+        node_id: str,
+        leases: Leases,
         clock: Clock,
+        budgets: Budgets,
+        transport: LoadingCalls,
+        execute: Callable[[list[Get], int], Awaitable[list[Result]]],
         max_lease_waiters: int,
+        max_response_bytes: int,
     ) -> None:
         self.waiting = 0
         self._execute = execute
         self._transport = transport
-        self._shard = shard
+        self._node_id = node_id
+        self._leases = leases
+        self._budgets = budgets
+        self._max_response_bytes = max_response_bytes
         self._clock = clock
-        self._budget = shard.budgets.add_held("lease waiters", max_lease_waiters * WAITER_BYTES)
+        self._budget = budgets.add_held("lease waiters", max_lease_waiters * WAITER_BYTES)
         self._polls: dict[tuple[str, int, int, bool], _Poll] = {}
         self._polls_started = 0
         self._pauses: dict[int, list[asyncio.Event]] = {}
@@ -88,7 +97,7 @@ class LeaseWaits:
         self._tasks = Tasks()
         self._context = copy_context()
         """For those tasks, which are no part of the call that begins them."""
-        shard.leases.waiting_nodes.notify = self._notify
+        leases.waiting_nodes.notify = self._notify
 
     async def wait_for_loads(
         self, reads: Sequence[Operation], pending: MaybeDeferred[list[Result]], wait_ms: int, timeout_ms: int
@@ -112,19 +121,17 @@ class LeaseWaits:
             return results
         await self._complete_query(reads, results, deadline)
         if wait_ms:
-            waits: dict[int | str, tuple[int, Get, GetResult]] = {}
+            waits: dict[int | NodeOrigin, tuple[int, Get, GetResult]] = {}
             for row, read, result in _awaited(reads, results):
                 follows = result.is_held_back and read.lease >> QUERY_SHIFT > 0
-                waits.setdefault(
-                    self._shard.namespaces.of(read.key).origin if follows else row, (row, read, result)
-                )
+                waits.setdefault(self._leases.origins.of(read.key) if follows else row, (row, read, result))
             await asyncio.gather(*[wait(row, read, result) for row, read, result in waits.values()])
             await self._complete_query(reads, results, deadline)
-        return fit_results(reads, results, self._shard.max_response_bytes)
+        return fit_results(reads, results, self._max_response_bytes)
 
     async def _complete_query(self, reads: Sequence[Operation], results: list[Result], deadline: int) -> None:
         """Gets the leases of keys that are held back although another primary has admitted their query."""
-        origin_of = self._shard.leases.origins.of
+        origin_of = self._leases.origins.of
         leased = [
             read.key
             for read, result in zip(reads, results, strict=True)
@@ -150,7 +157,7 @@ class LeaseWaits:
         After `wait_ms`, or shortly before `timeout_ms` have passed, returns the last result, which says what
         the caller is waiting for. Returns None at once if the key's account has no room for a wait.
         """
-        account = self._shard.budgets.accounts.of(read.key)
+        account = self._budgets.accounts.of(read.key)
         if self._budget.room(account) < WAITER_BYTES:
             return None
         with self._counted(account):
@@ -168,7 +175,7 @@ class LeaseWaits:
         result: Result = first
         began, patience_ms = self._clock.now_ms(), 0.0
         deadline = began + _without_margin(call_deadline - began)
-        with self._counted(self._shard.budgets.accounts.of(read.key)):
+        with self._counted(self._budgets.accounts.of(read.key)):
             while isinstance(result, GetResult) and result.is_awaited and not has_left():
                 now, failure = self._clock.now_ms(), result.load_failure
                 if now >= deadline or (failure and failure.queue_stands and now >= began + patience_ms):
@@ -230,7 +237,7 @@ class LeaseWaits:
         pause_ms = FIRST_POLL_MS * BACKOFF_FACTOR ** (self._polls_started * GOLDEN_RATIO % 1)
         name, woken = key_hash(read.key), asyncio.Event()
         asking = Get(
-            read.key, 0, False, read.lease, read.ticket, read.in_loader, read.lease_ms, self._shard.node_id
+            read.key, 0, False, read.lease, read.ticket, read.in_loader, read.lease_ms, self._node_id
         )
         self._pauses.setdefault(name, []).append(woken)
         try:
@@ -243,7 +250,7 @@ class LeaseWaits:
                 poll.latest, left_ms = result, deadline - self._clock.now_ms()
                 if left_ms <= 0:
                     return result
-                known_ms = min(self._shard.leases.next_change_ms(read.key), LONGEST_SLEEP_MS)
+                known_ms = min(self._leases.next_change_ms(read.key), LONGEST_SLEEP_MS)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(
                         min(known_ms or _pause_after(result, pause_ms), left_ms) / 1_000
@@ -266,7 +273,7 @@ class LeaseWaits:
         return name in self._pauses
 
     def _notify(self, node_id: str, name: int) -> bool:
-        if node_id == self._shard.node_id:
+        if node_id == self._node_id:
             return self.wake(name)
         if node_id not in self._notices:
             self._notices[node_id] = set()

@@ -6,7 +6,7 @@ a slow reader could store a value that a writer has invalidated meanwhile, which
 For example, A and B miss a key. A gets the lease and reads the row, while B waits. C updates the row and
 deletes the key, which voids the lease. A's old value is therefore not stored, and the key is loaded again.
 
-The caller gets a lease from `take`, and must check `is_held_with` before it stores a loaded value. It must
+`Loading` gets a lease from `take`, and must check `is_held_with` before it stores a loaded value. It must
 report each write and deletion of a leased key to `written` or `deleted`, even if the key had no entry. Only
 a key's primary knows its leases, so each new term must call `keep_only`. `maintain` must run regularly.
 
@@ -34,7 +34,7 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.limits import PERMIT_MS, SHORT_LEASE_MS
 from cacheservice.node.loading.load_limits import LoadLimit
-from cacheservice.node.loading.origins import Origins
+from cacheservice.node.loading.origins import NodeOrigin, Origins
 from cacheservice.node.loading.waiting_nodes import WaitingNodes, key_hash
 from cacheservice.node.memory.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
@@ -324,14 +324,18 @@ class Leases:
             origin.expect_write(load.token, began + self._namespaces.of(key).load_wait_ms / 1_000)
         else:
             load.permit_ms = PERMIT_MS if wanted & SHORT_FIRST else 0
-            self._keep_place(key, load, load.expires_at)
+            self._keep_with_lease(key, load, load.expires_at)
 
-    def _keep_place(self, key: str, load: _Load, until: float) -> None:
+    def _keep_with_lease(self, key: str, load: _Load, until: float) -> None:
         """Keeps the load's place until that time, or for its `permit_ms`. A lease may have reached nobody."""
         now = self._clock.now_ms()
-        if load.place is not None and now < load.expires_at and now / 1_000 < load.place.overdue_at:
+        if now < load.expires_at:
             until = min(until, float(now + load.permit_ms)) if load.permit_ms else until
-            self.origins.of(key).rule.keep(load.token, load.place, until / 1_000)
+            self._extend_permit(key, load.token, load.place, until, now)
+
+    def _extend_permit(self, key: str, token: bytes, place: Place | None, until: float, now: int) -> None:
+        if place is not None and now / 1_000 < place.overdue_at:
+            self.origins.of(key).rule.keep(token, place, until / 1_000)
 
     def _new_token(self) -> bytes:
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
@@ -418,18 +422,18 @@ class Leases:
         if load is None or (load.expires_at <= now and load is not self._held[key].loads[-1]):
             return False
         load.expires_at = now + lease_ms
-        self._keep_place(key, load, load.expires_at)
+        self._keep_with_lease(key, load, load.expires_at)
         self._put(key, self._held[key])
         return not load.is_void
 
     def keep_permit(self, key: str, token: bytes, permit_ms: int) -> None:
         """Notes that a loader is running, even if its lease has ended; see `Renew.permit_ms`."""
-        rule, load, now = self.origins.of(key).rule, self._find(key, token), self._clock.now_ms()
-        place = rule.places.get(token) if load is None else load.place
+        load, now = self._find(key, token), self._clock.now_ms()
         if load is not None:
             load.permit_ms = permit_ms
-        if permit_ms and place is not None and now / 1_000 < place.overdue_at:
-            rule.keep(token, place, (now + permit_ms) / 1_000)
+        if permit_ms:
+            place = self.origins.of(key).rule.places.get(token) if load is None else load.place
+            self._extend_permit(key, token, place, float(now + permit_ms), now)
 
     def is_due_early(self, ttl_ms: int, load_ms: int, beta: float) -> bool:
         """Whether to refresh an entry before it expires in `ttl_ms`, decided at random (XFetch)."""
@@ -571,7 +575,7 @@ class Leases:
     def _give_up(self, key: str, token: bytes) -> _Load | None:
         load = self._end(key, token)
         if load is not None and load.place is not None:  # Its loader is still running.
-            self._keep_place(key, load, math.inf)
+            self._keep_with_lease(key, load, math.inf)
         return load
 
     def _record(
@@ -669,7 +673,24 @@ class Leases:
     def holds_place(self, key: str, token: bytes) -> bool:
         return token in self.origins.of(key).rule.places
 
-    def needs_permit(self, read: Get, has_entry: bool) -> bool:
+    def lacking_permits(self, misses: list[tuple[Get, bool]]) -> dict[NodeOrigin, set[int | str]]:
+        """Returns the origins of which this node must borrow permits first, with the queries or keys to load.
+
+        `misses` is that of `Loading.must_borrow`.
+        """
+        now = self._clock.now_ms() / 1_000
+        loads: dict[NodeOrigin, set[int | str]] = {}
+        for read, has_entry in misses:
+            origin, query = self.origins.of(read.key), read.lease >> QUERY_SHIFT
+            if (
+                origin.may_borrow(now)
+                and not origin.has_admitted(query)
+                and self._needs_permit(read, has_entry)
+            ):
+                loads.setdefault(origin, set()).add(query or read.key)
+        return {origin: names for origin, names in loads.items() if len(names) > origin.spare(now)}
+
+    def _needs_permit(self, read: Get, has_entry: bool) -> bool:
         """Whether a read that finds no fresh entry would begin a load, as far as that is easy to tell."""
         key, past = read.key, self._unstored.rows.get(read.key)
         if not read.lease & TO_LOAD or read.lease & _WITHOUT_PLACE or self.pause_of(key, has_entry):
@@ -688,10 +709,6 @@ class Leases:
     def is_held(self, key: str) -> bool:
         """Whether any token may still store a value, even one that has expired."""
         return self._oldest(key) is not None
-
-    def needs_deletion(self, key: str) -> bool:
-        """Whether a write that finds no entry must count as a deletion, to void a lease or end a pause."""
-        return self.is_held(key) or self.pause_of(key, False) is not None
 
     def is_held_with(self, key: str, token: bytes) -> bool:
         """Whether a value loaded with this token may be stored: the key was not written or removed since."""
@@ -769,7 +786,7 @@ class Leases:
         if held := self._held.get(key):
             for load in list(held.loads):
                 if self.holds_place(key, load.token):
-                    self._keep_place(key, load, math.inf)
+                    self._keep_with_lease(key, load, math.inf)
                 self._end(key, load.token)
 
 

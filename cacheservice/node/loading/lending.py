@@ -14,16 +14,16 @@ from functools import partial
 from math import inf
 from typing import TypeVar
 
+from cacheservice.clock import Clock
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.agreement.agreement import Agreement
-from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.loading.interfaces import CurrentTerm, LoadingCalls
+from cacheservice.node.loading.leases import Leases
+from cacheservice.node.loading.messages import Loan, Report
 from cacheservice.node.loading.origins import NodeOrigin
-from cacheservice.node.loading.permits import Ledger, Loan, Report
-from cacheservice.node.operations import Operation
-from cacheservice.node.shard import reading
-from cacheservice.node.shard.shard import Shard
+from cacheservice.node.loading.permits import Ledger
+from cacheservice.node.operations import Get, Operation
 from cacheservice.node.tasks import Tasks
+from cacheservice.node.unreachable import PeerUnreachable
 from cacheservice.telemetry.latency import LOAD, WaitingFor
 
 T = TypeVar("T")
@@ -38,14 +38,24 @@ class Lending:
     """This node as a borrower of all origins with a limit, and as the lender of some."""
 
     def __init__(
-        self, shard: Shard, ownership: Ownership, agreement: Agreement, transport: Transport, timeout_ms: int
+        self,
+        node_id: str,
+        leases: Leases,
+        clock: Clock,
+        transport: LoadingCalls,
+        ownership: CurrentTerm,
+        commit: Callable[[int], None],
+        misses_of: Callable[[Sequence[Operation]], list[tuple[Get, bool]]],
+        timeout_ms: int,
     ) -> None:
         """`timeout_ms` is the longest that a read waits for the lender. A node is silent after half of it."""
-        self._node_id = shard.node_id
-        self._shard = shard
-        self._origins = shard.leases.origins
+        self._node_id = node_id
+        self._leases = leases
+        self._clock = clock
+        self._misses_of = misses_of
+        self._origins = leases.origins
         self._ownership = ownership
-        self._agreement = agreement
+        self._commit = commit
         self._transport = transport
         self._timeout_ms = timeout_ms
         self._silence_seconds = timeout_ms / 2_000
@@ -56,11 +66,10 @@ class Lending:
         self._context = copy_context()
         """For those tasks, which are no part of the call that begins them."""
         self._answered = asyncio.Event()
+        self._origins.on_term = self._term_began
 
-    def term_began(self, *, is_unbroken: bool) -> None:
-        borrows = self._ownership.joined > 0 and len(self._ownership.configuration.members) > 1
+    def _term_began(self) -> None:
         self._ledgers = {}
-        self._origins.term_began(borrows=borrows, is_unbroken=is_unbroken)
         self._wake_reads()
 
     async def run(self) -> None:
@@ -74,18 +83,15 @@ class Lending:
             self._tasks.cancel()
 
     def _now(self) -> float:
-        return self._shard.clock.now_ms() / 1_000
+        return self._clock.now_ms() / 1_000
 
     # As a borrower
 
     async def borrow_for(self, operations: Sequence[Operation], until: int) -> None:
-        """Waits until this node has the permits that the operations need, or knows that it will get none.
-
-        Apply them at once afterwards, or the permits go to others. `until` is a time of the node's clock.
-        """
-        until = min(until, self._shard.clock.now_ms() + self._timeout_ms)
+        """See `Waiting.borrow_for`."""
+        until = min(until, self._clock.now_ms() + self._timeout_ms)
         with suppress(TimeoutError):
-            while needed := reading.loads_without_permits(self._shard, operations):
+            while needed := self._leases.lacking_permits(self._misses_of(operations)):
                 for origin, loads in needed.items():
                     origin.ask(loads, 1)
                 try:
@@ -126,7 +132,6 @@ class Lending:
         await asyncio.sleep(0)  # The reads take their permits before the next report gives those back.
 
     def accept(self, name: str, loan: Loan, term: int) -> Report | None:
-        """Handles `Transport.lend`. Raises InvalidArgument if the origin has no limit here."""
         origin = self._limited(name)
         if not self._is_in(term):
             return None
@@ -140,7 +145,6 @@ class Lending:
     # As the lender
 
     def lend(self, node_id: str, name: str, report: Report, term: int) -> Loan | None:
-        """Handles `Transport.borrow`. Raises InvalidArgument if the origin has no limit here."""
         origin = self._limited(name)
         if not self._is_in(term) or node_id not in (members := self._ownership.configuration.members):
             return None
@@ -197,7 +201,7 @@ class Lending:
         return None
 
     def _is_in(self, term: int) -> bool:
-        self._agreement.commit(term)
+        self._commit(term)
         return term == self._ownership.term and self._ownership.joined > 0
 
     def _limited(self, name: str) -> NodeOrigin:

@@ -8,9 +8,9 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.errors import DeadlineExceeded, LoadFailed, OriginBusy, format_key
 from cacheservice.node.deferred import Deferred, MaybeDeferred
+from cacheservice.node.loading.interfaces import RequestRunner
 from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.node.operations import ErrorKind, Get, GetOutcome, GetResult, Lease, Release, Result
-from cacheservice.node.requests.coordinator import Coordinator
 
 STORES_NOTHING: Final = bytes(16)
 """The token of a caller that is to load without a lease. No primary has granted it."""
@@ -31,14 +31,14 @@ class LoadingRead:
 
     def __init__(
         self,
-        coordinator: Coordinator,
+        requests: RequestRunner,
         waits: LeaseWaits,
         clock: Clock,
         read: Get,
         first: MaybeDeferred[list[Result]],
         timeout_ms: int,
     ) -> None:
-        self._coordinator = coordinator
+        self._requests = requests
         self._waits = waits
         self._read = read
         self._deadline = clock.now_ms() + timeout_ms
@@ -66,12 +66,12 @@ class LoadingRead:
         key, result = self._read.key, results[0]
         if self.future.done():
             if isinstance(result, GetResult) and result.lease is not None:
-                self._coordinator.execute([Release(key, result.lease.token)], RELEASE_TIMEOUT_MS)
+                self._requests.execute([Release(key, result.lease.token)], RELEASE_TIMEOUT_MS)
         elif not isinstance(result, GetResult) or is_final(result):
             self.future.set_result(results)
         elif result.is_awaited and not self._has_waited:
             waiting = self._waits.wait_to_end(self._read, result, self._deadline, self.future.done)
-            step = self._coordinator.spawn(waiting)
+            step = self._requests.spawn(waiting)
             self._step, self._has_waited = step, True
             step.future.add_done_callback(self._step_ended)
         else:

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from itertools import takewhile
 from math import ceil, inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from cacheservice.node.loading.concurrency import Concurrency
-from cacheservice.node.loading.permits import Borrower, Demand, Loan, Report
+from cacheservice.node.loading.messages import Demand, Loan, Report
+from cacheservice.node.loading.permits import Borrower
 from cacheservice.node.loading.waiting_nodes import WaitingNodes
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.origin import GONE_SECONDS, MAX_TRACKED, STANDING_SECONDS, Origin, Place, share_of
@@ -26,6 +27,22 @@ WAKING_SECONDS: Final = 0.05
 
 def _nothing() -> None:
     pass
+
+
+class OriginFigures(NamedTuple):
+    """One origin on this node. `OriginLoads` in admin.proto describes the numbers."""
+
+    name: str
+    namespaces: tuple[str, ...]
+    """Those with settings of their own; "" stands for all others."""
+    max_concurrent_loads: int
+    is_at_limit: bool
+    is_piling_up: bool
+    is_lender_silent: bool
+    running: int
+    usual: float
+    highest: int
+    suggested: float
 
 
 class NodeOrigin:
@@ -316,6 +333,20 @@ class NodeOrigin:
 
     # For operators
 
+    def figures(self, name: str, now: float) -> OriginFigures:
+        return OriginFigures(
+            name,
+            tuple(self.namespaces),
+            self.stated_limit,
+            is_at_limit=self.is_at_limit(now),
+            is_piling_up=self.is_piling_up(now),
+            is_lender_silent=self.is_lender_silent,
+            running=self.rule.running(now),
+            usual=self.concurrency.usual(now),
+            highest=self.concurrency.highest(),
+            suggested=self.concurrency.suggested(now),
+        )
+
     def is_at_limit(self, now: float) -> bool:
         """Whether the queue for the stated limit has stood lately."""
         return self.stated_limit > 0 and now < self._stood_at + REPORTED_SECONDS
@@ -345,14 +376,11 @@ class Origins:
             origin = self.by_name.setdefault(policy.origin, NodeOrigin(policy, waiting_nodes))
             origin.namespaces.append(namespace)
         self.limited = {name: origin for name, origin in self.by_name.items() if origin.stated_limit}
-        self.borrows = False
-        """Whether this node borrows the permits of any origin."""
+        self.on_term: Callable[[], None] = _nothing
+        """Is called after `term_began`."""
 
     def of(self, key: str) -> NodeOrigin:
         return self.by_name[self._namespaces.of(key).origin]
-
-    def where(self, holds: Callable[[NodeOrigin], bool]) -> frozenset[str]:
-        return frozenset([name for name, origin in self.by_name.items() if holds(origin)])
 
     def ring_changed(self, ring: Ring, node_id: str, active: Iterable[str] = ()) -> None:
         """Gives the primaries of each origin their fixed shares. `active` nodes may have left the ring."""
@@ -361,9 +389,9 @@ class Origins:
                 origin.set_weights(_weights(origin.namespaces, ring, active), node_id)
 
     def term_began(self, *, borrows: bool, is_unbroken: bool) -> None:
-        self.borrows = borrows and len(self.limited) > 0
         for origin in self.limited.values():
             origin.term_began(borrows=borrows, is_unbroken=is_unbroken)
+        self.on_term()
 
 
 def _weights(namespaces: list[str], ring: Ring, active: Iterable[str]) -> dict[str, int]:

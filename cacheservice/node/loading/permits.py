@@ -13,42 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import ceil, inf
-from typing import Final, NamedTuple
+from typing import Final
+
+from cacheservice.node.loading.messages import Demand, Loan, Report
 
 SHORTAGE_SECONDS: Final = 1.0
 """Time after a shortage in which no blocks are lent, since they would only be recalled again."""
-
-
-class Demand(NamedTuple):
-    """A node's loads of one origin; `PermitReport` in peer.proto describes the fields."""
-
-    running: int
-    waiting: int
-    queries: tuple[int, ...] = ()
-    waiting_queries: tuple[int, ...] = ()
-    woken: int = 0
-
-
-class Report(NamedTuple):
-    """What a node tells the lender; see `PermitReport` in peer.proto."""
-
-    number: int
-    loan_number: int
-    lent: int
-    held: int
-    demand: Demand
-
-
-class Loan(NamedTuple):
-    """What the lender tells one node; see `PermitLoan` in peer.proto."""
-
-    number: int
-    lent: int
-    is_block: bool
-    is_full: bool
-    fair_share: int
-    counted_elsewhere: tuple[int, ...]
-
 
 _NO_DEMAND: Final = Demand(0, 0, (), (), 0)
 _NO_LOAN: Final = Loan(0, 0, False, False, 0, ())

@@ -208,7 +208,7 @@ class Arrival:
         if entry.expires and entry.expires + entry.kept_ms <= self._now:
             return None
         if not cold:  # Warming would be in vain, because all keys of a new node are in a window.
-            shard.settling.limit(key, entry, self._now)
+            shard.loading.limit_to_window(key, entry, b"", copied_at=self._now)
         if entry.provisional:
             entry.outlives_fields_ms = 0  # A hash must not outlive the window through a later field.
         packed = pack(entry)

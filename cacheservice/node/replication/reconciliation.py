@@ -443,7 +443,7 @@ class Reconciliation:
 
     def _may_add(self, key: str, written: Entry | None = None) -> bool:
         """Whether this side has had no later write of a missing key. `written` is the other side's write."""
-        if self._shard.leases.is_held(key):
+        if self._shard.loading.leased_version(key):
             return False
         if self._forked.is_untouched(key) and not self._shard.knows(key):
             return True
@@ -492,8 +492,8 @@ class Reconciliation:
     def _confirm_missing(self, key: str) -> Change:
         shard = self._shard
         shard.block_restore(key)
-        if shard.leases.is_held(key):  # Its holder may have read the origin before that write.
-            shard.leases.deleted(key, shard.next_version())
+        if shard.loading.leased_version(key):  # Its holder may have read the origin before that write.
+            shard.loading.void(key, shard.next_version())
         return merging.state_of(shard, key)  # A replica may have an entry that was evicted here.
 
     def _replace(self, key: str, entry: Entry | None, is_fork: bool) -> Change:

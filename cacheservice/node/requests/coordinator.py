@@ -178,9 +178,8 @@ class Coordinator:
         if self._ownership.may_serve(keys) or (
             _are_plain_reads(operations) and self._ownership.may_read_locally(keys)
         ):
-            if not (
-                self._shard.leases.origins.borrows and reading.loads_without_permits(self._shard, operations)
-            ):
+            loading = self._shard.loading
+            if not (loading.borrows and loading.must_borrow(reading.misses_of(self._shard, operations))):
                 results = self._primary.apply(budget, operations)
                 if not is_postponed(results):
                     return results
@@ -316,7 +315,10 @@ class Coordinator:
 
     def _may_lease(self, keys: list[str], lease: int) -> bool:
         """Whether this node, as the keys' primary, could grant their leases without waiting."""
-        return self._ownership.refusal() is None and not reading.must_borrow(self._shard, keys, lease)
+        loading = self._shard.loading
+        return self._ownership.refusal() is None and not (
+            loading.borrows and loading.must_borrow(reading.misses_among(self._shard, keys, lease))
+        )
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> Deferred[T]:
         """Runs a request as a task, which stays in `tasks` until it ends."""

@@ -44,8 +44,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import MaybeDeferred, T
-from cacheservice.node.loading.lease_waits import LeaseWaits
-from cacheservice.node.loading.lending import Lending
+from cacheservice.node.loading.waiting import Waiting
 from cacheservice.node.operations import (
     Get,
     GetResult,
@@ -89,8 +88,7 @@ class Forwarder:
         transport: Transport,
         primary: Primary,
         agreement: Agreement,
-        lending: Lending,
-        max_lease_waiters: int,
+        waiting: Waiting,
     ) -> None:
         self._node_id = router.node_id
         self._shard = shard
@@ -100,12 +98,11 @@ class Forwarder:
         self._transport = transport
         self._primary = primary
         self._agreement = agreement
-        self._lending = lending
+        self._waiting = waiting
         self._large_reads = WeakValueDictionary[str, asyncio.Lock]()
         """The queue of large reads for each node, and under "" for those of `get_many`."""
         self._read_bytes = 0
         """Size of the large results that `_apply_locally` has produced in this turn of the event loop."""
-        self.lease_waits = LeaseWaits(self._poll, transport, shard, clock, max_lease_waiters)
 
     def execute(
         self, operations: Sequence[Operation], *, timeout_ms: int, hops_left: int = MAX_HOPS
@@ -369,8 +366,8 @@ class Forwarder:
             # A new term wakes all reads at once, and the front ends' budgets see only finished results.
             while self._read_bytes >= BYTES_PER_TURN and all(map(only_reads, operations)):  # noqa: ASYNC110
                 await asyncio.sleep(0)
-            if self._shard.leases.origins.borrows:
-                await self._lending.borrow_for(operations, wait_until(budget))
+            if self._shard.loading.borrows:
+                await self._waiting.borrow_for(operations, wait_until(budget))
             outcome = apply()
         if outcome is None:
             return [None] * len(operations)
@@ -446,15 +443,12 @@ class Forwarder:
         self._router.record_answer(node_id, count, is_read)
         return response
 
-    async def _poll(self, reads: list[Get], timeout_ms: int) -> list[Result]:
-        return await self.execute(reads, timeout_ms=timeout_ms)
-
     async def get_each(
         self, reads: Sequence[Get], timeout_ms: int, *, values_only: bool, wait_ms: int = 0
     ) -> Reads:
         """Executes the reads as operations, and waits up to `wait_ms` for values that others are loading."""
         results = await self.execute(reads, timeout_ms=timeout_ms)
-        results = await self.lease_waits.wait_for_loads(reads, results, wait_ms, timeout_ms)
+        results = await self._waiting.wait_for_loads(reads, results, wait_ms, timeout_ms)
         return Reads.of(results, values_only=values_only)
 
     async def get_many(self, keys: list[str], timeout_ms: int, *, values_only: bool) -> Reads:

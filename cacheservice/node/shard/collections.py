@@ -21,9 +21,8 @@ from cacheservice.node.collections.encoding import (
 from cacheservice.node.collections.forms import fitted
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.stored import StoredCollection, pack_collection, start_of, unpack_head
-from cacheservice.node.loading.leases import version_in
+from cacheservice.node.loading.loading import version_in
 from cacheservice.node.operations import (
-    AwaitedLoad,
     Change,
     CollectionOutcome,
     CollectionRead,
@@ -131,13 +130,9 @@ def _rejection(
     token = operation.lease_token
     if not token:
         return None
-    reason = shard.check_lease(operation.key, token, operation.tags)
-    if operation.loaded:
-        shard.leases.share(operation.key, token, AwaitedLoad.COLLECTION, operation.loaded, reason is not None)
-    if reason is not None:
-        shard.refuse_load(operation.key, token, reason)
-        return CollectionOutcome.LEASE_VOID
-    return None
+    reason = shard.loading.check(operation.key, token, operation.tags, shard.version(operation.key))
+    shard.loading.loaded(operation, reason)
+    return None if reason is None else CollectionOutcome.LEASE_VOID
 
 
 def _write_to_missing(
@@ -149,7 +144,8 @@ def _write_to_missing(
     the lease. So may a later load from a lagging origin. Watchers are always notified: near caches may
     still hold an evicted collection.
     """
-    outdates_loads = shard.leases.needs_deletion(operation.key) or shard.settling.covers(operation.key)
+    has_window = shard.namespaces.of(operation.key).settle_ms > 0
+    outdates_loads = has_window or shard.loading.needs_deletion(operation.key)
     if outdates_loads and not operation.lease_token:
         ids = stored.ids_with(b"")
         return _put(shard, operation, stored, ids, None, now)[0] if ids else _remove(shard, operation.key)

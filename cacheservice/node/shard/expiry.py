@@ -28,14 +28,11 @@ def new_entry(
 ) -> Entry:
     """Returns the entry for a value that is written now; the arguments are those of Set."""
     expires, stale_ms = expiry_times(shard, key, ttl_ms, stale_ms, now)
-    if shard.leases.may_exist:
-        implicit_ms = 0 if token else implicit_load_ms(shard, key)
-        load_ms = load_ms or implicit_ms
-        if not stale_if_error_ms and (implicit_ms or shard.leases.is_load(key, token)):
-            stale_if_error_ms = shard.namespaces.of(key).fallback_ms
     if absent:
         stale_ms = stale_if_error_ms = 0
-    return Entry(value, version, now, expires, stale_ms, load_ms, tags, stale_if_error_ms, absent)
+    entry = Entry(value, version, now, expires, stale_ms, load_ms, tags, stale_if_error_ms, absent)
+    shard.loading.add_load_times(key, entry, token)
+    return entry
 
 
 def next_head(
@@ -57,8 +54,9 @@ def next_head(
         return old.successor(now, expires)
     head = Entry(b"", 0, now, expires, tags=tags)
     if token:
-        head.load_ms = shard.leases.load_ms(key, token, now)
-    limit_to_window(shard, key, head, token)
+        shard.loading.add_load_times(key, head, token)
+        head.stale_if_error_ms = 0  # Only a collection is edited with a lease, and none is served stale.
+    shard.loading.limit_to_window(key, head, token)
     return head
 
 
@@ -69,23 +67,6 @@ def expiry_times(shard: Shard, key: str, ttl_ms: int, stale_ms: int, now: int) -
         ttl_ms = policy.ttl_ms(ttl_ms, shard.random.random())
         stale_ms = stale_ms or policy.stale_ms
     return now + ttl_ms if ttl_ms else 0, stale_ms
-
-
-def limit_to_window(shard: Shard, key: str, entry: Entry, token: bytes = b"") -> None:
-    """Shortens the life of a new entry whose load began in a settle window; see settling.py."""
-    # Even a value that is written without a lease may have been loaded.
-    began, earlier_ms = entry.created, 0
-    if token or shard.namespaces.of(key).load_wait_ms:
-        began = shard.leases.began(key, token, began)
-        if not token:
-            earlier_ms = max(0, shard.settling.unknown_load_ms(key) - (entry.created - began))
-    shard.settling.limit(key, entry, began, earlier_ms)
-
-
-def implicit_load_ms(shard: Shard, key: str) -> int:
-    """Returns how long a caller that sends no lease has been loading the key; 0 without `load_wait_ms`."""
-    began = shard.leases.running_since(key) if shard.namespaces.of(key).load_wait_ms else []
-    return max(1, shard.clock.now_ms() - began[-1]) if began else 0
 
 
 def check_exact_ttl(shard: Shard, key: str, ttl_ms: int, field: str, relation: str) -> None:

@@ -67,8 +67,7 @@ def merge_many(shard: Shard, changes: Sequence[Change], *, cold: bool = False) -
     for change in changes:
         if change.version > observed and shard.version_clock.observe(change.version):
             observed = change.version
-        if shard.leases.may_exist:  # Even a change that cannot be stored outdates a load.
-            shard.leases.deleted(change.key, change.version)
+        shard.loading.void(change.key, change.version)  # Even a change that cannot be stored outdates a load.
         held = _merge(shard, change, now, has_range_tombstones, cold) if change.version <= observed else 0
         if change.completions or change.key in shard.completions.histories:
             _merge_completions(shard, change, held, now)
@@ -96,8 +95,7 @@ def add_unknown(shard: Shard, block: EntryBlock, *, cold: bool) -> list[int]:
             or (has_range_tombstones and shard.range_tombstones.covers(key, packed))
         ):
             continue
-        if shard.leases.may_exist:
-            shard.leases.deleted(key, version)
+        shard.loading.void(key, version)
         try:
             shard.put(key, version, packed, cold)
         except ResourceExhausted:
@@ -162,8 +160,8 @@ def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, c
     current = shard.store.peek(key, now)
     if change.kind:
         return _merge_without_entry(shard, change, current)
-    if packed is None and shard.settling.is_on and shard.tombstones.version(key) < version:
-        shard.settling.changed(key)  # Even if a later write has overtaken the deletion.
+    if packed is None and shard.loading.has_settle_windows and shard.tombstones.version(key) < version:
+        shard.loading.changed(key)  # Even if a later write has overtaken the deletion.
     if has_range_tombstones and (
         shard.range_tombstones.covers(key, packed) if packed else shard.range_tombstones.above(key) >= version
     ):
@@ -297,7 +295,7 @@ def state_of(shard: Shard, key: str) -> Change:
     change = shard.change(key)
     if change is None or not (change.size or shard.tombstones.has(key)):
         # A loaded value gets the version of its token, and must win even if it overtakes this change.
-        leased = shard.leases.oldest_version(key)
+        leased = shard.loading.leased_version(key)
         version = leased - 1 if leased else shard.version_clock.next()
         change = Change(key, version, None, kind=ABSENCE)
         shard.disk.reported_absent(key)

@@ -1,4 +1,4 @@
-"""Reads entries on a shard, and grants the leases to load the missing ones."""
+"""Reads entries on a shard, and asks `Loading` who is to load the missing ones."""
 
 from __future__ import annotations
 
@@ -8,17 +8,11 @@ from typing import Final, cast
 from cacheservice.node.batches.columns import Reads
 from cacheservice.node.batches.response_size import ROW_BYTES, overflowing_positions, popped_bytes
 from cacheservice.node.collections.large import large_in
-from cacheservice.node.loading.leases import EARLIEST_LOADS
-from cacheservice.node.loading.origins import NodeOrigin
 from cacheservice.node.operations import (
-    BLANK_TICKET,
     EXCLUSIVE,
-    QUERY_SHIFT,
     REFRESH_DUE,
     SHORT_FIRST,
-    TO_LOAD,
     VERIFIES,
-    AwaitedLoad,
     CollectionRead,
     ErrorKind,
     Get,
@@ -67,16 +61,13 @@ def get(shard: Shard, operation: Get) -> GetResult:
     if operation.in_loader or operation.ticket:
         shard.sweep_key(operation.key, now, is_for_loader=operation.in_loader)
     if operation.ticket:
-        polled = _poll(shard, operation, now)
-        if operation.waiting_node and polled.is_awaited:
-            shard.leases.add_waiter(operation.key, operation.waiting_node, polled.load_failure)
-        return polled
+        return _poll(shard, operation, now)
     packed = shard.store.get(operation.key, now)
     if packed is not None and is_plain(packed):
         result = _result(shard, GetOutcome.HIT, packed, now, operation.known_version)
     else:
         packed = _without_collection(shard, packed)
-        outcome, packed, granted = _classify(
+        outcome, packed, granted, ticket = _classify(
             shard, operation.key, packed, now, wanted=operation.lease, lease_ms=operation.lease_ms
         )
         original = None if packed is None else shard.compression.decompress(packed)
@@ -85,7 +76,11 @@ def get(shard: Shard, operation: Get) -> GetResult:
             result.held_bytes = value_size(packed)
         if operation.lease and outcome is GetOutcome.HIT:
             result.refresh_ms = _refresh_ms(shard, operation.key, packed)
-        _add_lease(shard, operation, result, granted)
+        if isinstance(granted, LoadFailure):
+            result.load_failure = granted
+        else:
+            result.lease = granted
+        result.ticket = ticket
     if operation.lease & VERIFIES and shard.verifier.is_on and result.lease is None:
         result.lease = _lease_to_verify(shard, operation.key, packed, operation.lease, now)
     if shard.recent_traffic.sampled(1, now):
@@ -96,36 +91,17 @@ def get(shard: Shard, operation: Get) -> GetResult:
 
 def _poll(shard: Shard, operation: Get, now: int) -> GetResult:
     """Answers the repeated read of a caller that waits for a load. Statistics count only its first read."""
-    key, leases = operation.key, shard.leases
-    packed = _without_collection(shard, shard.store.peek(key, now))
+    packed = _without_collection(shard, shard.store.peek(operation.key, now))
     outcome = outcome_of(packed, now)
     if packed is not None and outcome in (GetOutcome.HIT, GetOutcome.ABSENT):
         return _result(shard, outcome, shard.compression.decompress(packed), now)
-    ticket = BLANK_TICKET if operation.lease & EXCLUSIVE else operation.ticket
-    decided = leases.shared_value(key, ticket)
-    # An old entry takes the place of an outage.
-    failure = None if packed is None else leases.awaited_failure(key, ticket)
-    if decided is None and failure is None and outcome is GetOutcome.MISS:
-        decided = leases.decision(key, ticket, operation.lease, shard.load_limits.of(key), operation.lease_ms)
-    if decided is not None:
+    decided = shard.loading.poll(operation, packed is not None, outcome, now)
+    if packed is None or decided.outcome is not GetOutcome.STALE:
         decided.served_by = shard.node_id
-        if decided.lease is not None:
-            decided.lease = _with_settling(shard, key, decided.lease, now)
         return decided
-    granted = failure or _lease(shard, key, packed, outcome, now, operation.lease, operation.lease_ms, ticket)
-    if packed is not None and _serves_old_value(outcome, granted):
-        result = _result(shard, GetOutcome.STALE, shard.compression.decompress(packed), now)
-    else:
-        result = _result(shard, GetOutcome.MISS, None, now)
-    _add_lease(shard, operation, result, granted)
+    result = _result(shard, GetOutcome.STALE, shard.compression.decompress(packed), now)
+    result.lease, result.load_failure = decided.lease, decided.load_failure
     return result
-
-
-def _serves_old_value(outcome: GetOutcome, granted: Lease | LoadFailure | None) -> bool:
-    """Whether a read that has found an expired entry gets it."""
-    if isinstance(granted, LoadFailure):
-        return granted.error_kind is ErrorKind.OUTAGE
-    return outcome is GetOutcome.STALE
 
 
 def _without_collection(shard: Shard, packed: bytes | None) -> bytes | None:
@@ -135,15 +111,6 @@ def _without_collection(shard: Shard, packed: bytes | None) -> bytes | None:
     if error := collections.wrong_kind_error(shard, packed):
         raise error
     return None
-
-
-def _add_lease(shard: Shard, operation: Get, result: GetResult, granted: Lease | LoadFailure | None) -> None:
-    if isinstance(granted, LoadFailure):
-        result.load_failure = granted
-    else:
-        result.lease = granted
-    if operation.lease and result.outcome is GetOutcome.MISS:
-        result.ticket = shard.leases.ticket(operation.key, operation.ticket)
 
 
 def get_many(
@@ -169,7 +136,7 @@ def get_value(shard: Shard, key: str, lease: int) -> bytes | Reads:
     may_verify = lease & VERIFIES and shard.verifier.is_on and shard.namespaces.of(key).verify
     if packed is None or may_verify or is_compressed(packed):
         return _columns(shard, [key], [packed], now, True, lease)
-    horizon = EARLIEST_LOADS * shard.max_early_refresh if lease else 0.0
+    horizon = shard.loading.refresh_horizon if lease else 0.0
     if not (is_plain(packed) or is_fresh_for_loads(packed, now, horizon)):
         return _columns(shard, [key], [packed], now, True, lease)
     if shard.recent_traffic.sampled(1, now):
@@ -221,7 +188,7 @@ def _read_row(
 ) -> Packed | None:
     """Fills in the row of a key whose entry is missing or not plain. Returns the entry if it is served."""
     reads.values[row] = b""
-    if packed and is_fresh_for_loads(packed, now, EARLIEST_LOADS * shard.max_early_refresh if lease else 0.0):
+    if packed and is_fresh_for_loads(packed, now, shard.loading.refresh_horizon if lease else 0.0):
         reads.values[row] = value_of(packed)
         return packed
     if packed and is_collection(packed):
@@ -229,7 +196,7 @@ def _read_row(
             reads.outcomes[row], reads.errors[row] = 0, error
             return None
         packed = None
-    reads.outcomes[row], usable, granted = _classify(shard, key, packed, now, wanted=lease)
+    reads.outcomes[row], usable, granted, ticket = _classify(shard, key, packed, now, wanted=lease)
     if isinstance(granted, LoadFailure):
         reads.load_failures[row] = granted
     elif granted:
@@ -238,7 +205,7 @@ def _read_row(
         reads.values[row] = value_of(packed)
         return packed
     if lease:
-        reads.tickets[row] = shard.leases.ticket(key)
+        reads.tickets[row] = ticket
     return None
 
 
@@ -285,12 +252,8 @@ def sizes(shard: Shard, operations: Sequence[Operation]) -> list[int]:
             if (packed := found[row]) is not None and (contents := large_in(packed)) is not None:
                 sizes[row] = popped_bytes(each, contents.rows)
             sizes[row] = max(sizes[row], shard.completions.size_of(each.key, each.request_id))
-        elif (
-            isinstance(each, Get)
-            and each.ticket
-            and (kept := shard.leases.shared_value(each.key, each.ticket))
-        ):
-            sizes[row] = max(sizes[row], len(kept.value))
+        elif isinstance(each, Get) and each.ticket:
+            sizes[row] = max(sizes[row], shard.loading.shared_bytes(each))
     return sizes
 
 
@@ -313,7 +276,8 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
     now = shard.clock.now_ms()
     if operation.too_large:
         shard.observer.refused(key)
-    released = _end_load(shard, operation)
+    is_verification = shard.verifier.has_granted(key, operation.lease_token)
+    released = shard.loading.release(operation, is_verification=is_verification)
     packed = shard.store.peek(key, now)
     if operation.verification is not None:
         if shard.verifier.report(key, operation.lease_token, operation.verification, now) and packed:
@@ -334,27 +298,6 @@ def release(shard: Shard, operation: Release) -> ReleaseResult:
     return ReleaseResult(released, _result(shard, outcome, shard.compression.decompress(packed), now))
 
 
-def _end_load(shard: Shard, operation: Release) -> bool:
-    key, token, leases = operation.key, operation.lease_token, shard.leases
-    reason = "the value is too large" if operation.too_large else operation.not_cacheable
-    if operation.still_loading:
-        leases.keep_permit(key, token, operation.permit_ms)
-    # An overdue load has no place to keep, and only its lease still knows it.
-    if not operation.still_loading or not leases.holds_place(key, token):
-        has_returned = (bool(reason) or operation.verification is not None) and not operation.error
-        leases.loader_ended(key, token, has_returned or operation.is_answer, operation.waited_ms)
-    # A failed verification must not keep a load from being tried that is needed.
-    if shard.verifier.has_granted(key, token) or not (operation.error or reason):
-        return leases.release(key, token)
-    if operation.is_answer:  # Its text is for its caller alone.
-        return leases.end_unstored(key, token, "its loader has answered with an error", AwaitedLoad.FAILED)
-    if operation.error:
-        return leases.fail(operation, shard.namespaces.of(key))
-    is_known = leases.end_unstored(key, token, reason)
-    leases.stats.not_cacheable += is_known
-    return is_known
-
-
 def _omit_overflow(shard: Shard, found: list[bytes | None], max_bytes: int) -> list[int]:
     """Replaces entries that do not fit into one response by an empty one, before they are copied; returns
     their positions."""
@@ -366,63 +309,19 @@ def _omit_overflow(shard: Shard, found: list[bytes | None], max_bytes: int) -> l
 
 def _classify(
     shard: Shard, key: str, packed: bytes | None, now: int, *, wanted: int, lease_ms: int = 0
-) -> tuple[GetOutcome, bytes | None, Lease | LoadFailure | None]:
+) -> tuple[GetOutcome, bytes | None, Lease | LoadFailure | None, int]:
     """Classifies a read of `packed`, and grants a lease if one is `wanted` (see Get.lease) and due.
 
-    Returns the outcome, the entry if it may be served, and the lease or the failure that prevents
-    loading.
+    Returns the outcome, the entry if it may be served, and the rest of what `Loading.read` returns.
     """
-    outcome = outcome_of(packed, now)
-    lease = _lease(shard, key, packed, outcome, now, wanted, lease_ms) if wanted else None
-    if packed is None or outcome is GetOutcome.HIT or outcome is GetOutcome.ABSENT:
-        return outcome, packed, lease
-    if _serves_old_value(outcome, lease):
-        return GetOutcome.STALE, packed, lease
-    shard.store.recount_as_miss(key)
-    return GetOutcome.MISS, None, lease
-
-
-def _lease(
-    shard: Shard,
-    key: str,
-    packed: bytes | None,
-    outcome: GetOutcome,
-    now: int,
-    wanted: int,
-    lease_ms: int,
-    ticket: int = 0,
-) -> Lease | LoadFailure | None:
-    """Returns the lease, if the value should be loaded and no other caller has it; or the failure that
-    prevents loading."""
-    is_early = packed is not None and outcome in (GetOutcome.HIT, GetOutcome.ABSENT)
-    if packed is not None and is_early and not _is_due_early(shard, key, packed, now, wanted):
-        return None
-    if is_early and shard.settling.window_end(key, (), now) is not None:
-        return None  # The new entry would not outlive the window.
-    limit = shard.load_limits.of(key) if wanted & TO_LOAD else None
-    lease_ms = lease_ms or shard.namespaces.of(key).lease_ms
-    lease = shard.leases.take(key, wanted, lease_ms, limit, packed is not None, ticket)
-    if not isinstance(lease, Lease):
-        return None if is_early else lease
-    shard.leases.stats.early += is_early
-    return _with_settling(shard, key, lease, now)
-
-
-def _with_settling(shard: Shard, key: str, lease: Lease, now: int) -> Lease:
-    """Tells the lease's holder if the key is in a settle window."""
-    if shard.settling.window_end(key, (), now) is None:
-        return lease
-    return Lease(lease.token, lease.lease_ms, recently_changed=True)
-
-
-def _is_due_early(shard: Shard, key: str, packed: bytes, now: int, wanted: int) -> bool:
-    load_ms, ttl_ms = load_ms_of(packed), ttl_of(packed, now)
-    if not (load_ms and ttl_ms):
-        return False
-    beta = shard.namespaces.of(key).early_refresh
-    if ttl_ms > EARLIEST_LOADS * load_ms * beta:
-        return False  # No draw could win. Another's draw was for an entry that has been refreshed since.
-    return wanted & REFRESH_DUE > 0 or shard.leases.is_due_early(ttl_ms, load_ms, beta)
+    outcome, ticket = outcome_of(packed, now), 0
+    granted: Lease | LoadFailure | None = None
+    if wanted:
+        outcome, granted, ticket = shard.loading.read(key, packed, outcome, now, wanted, lease_ms)
+    if packed is not None and outcome is GetOutcome.MISS:
+        shard.store.recount_as_miss(key)
+        packed = None
+    return outcome, packed, granted, ticket
 
 
 def _refresh_ms(shard: Shard, key: str, packed: bytes | None) -> int:
@@ -437,26 +336,21 @@ def _fresh_value(shard: Shard, key: str, now: int) -> bytes | None:
     return packed if outcome_of(packed, now) in (GetOutcome.HIT, GetOutcome.ABSENT) else None
 
 
-def loads_without_permits(shard: Shard, operations: Sequence[Operation]) -> dict[NodeOrigin, set[int | str]]:
-    """Returns the origins of which this node must borrow permits first, with the queries or keys to load."""
-    now, leases = shard.clock.now_ms(), shard.leases
-    loads: dict[NodeOrigin, set[int | str]] = {}
-    for each in operations:
-        if isinstance(each, Get) and each.lease and _fresh_value(shard, each.key, now) is None:
-            origin, query = leases.origins.of(each.key), each.lease >> QUERY_SHIFT
-            may_borrow = origin.may_borrow(now / 1_000) and not origin.has_admitted(query)
-            if may_borrow and leases.needs_permit(each, shard.holds(each.key)):
-                loads.setdefault(origin, set()).add(query or each.key)
-    return {origin: names for origin, names in loads.items() if len(names) > origin.spare(now / 1_000)}
-
-
-def must_borrow(shard: Shard, keys: list[str], wanted: int) -> bool:
-    """Whether there are `loads_without_permits` for reads of the keys. Hits cost only a lookup."""
-    if not shard.leases.origins.borrows:
-        return False
+def misses_of(shard: Shard, operations: Sequence[Operation]) -> list[tuple[Get, bool]]:
+    """Returns the reads that want a lease and find no fresh entry, and whether each finds another."""
     now = shard.clock.now_ms()
-    reads = [Get(key, lease=wanted) for key in keys if _fresh_value(shard, key, now) is None]
-    return len(reads) > 0 and len(loads_without_permits(shard, reads)) > 0
+    return [
+        (each, shard.holds(each.key))
+        for each in operations
+        if isinstance(each, Get) and each.lease and _fresh_value(shard, each.key, now) is None
+    ]
+
+
+def misses_among(shard: Shard, keys: list[str], wanted: int) -> list[tuple[Get, bool]]:
+    """Returns `misses_of` reads of the keys. Hits cost only a lookup."""
+    now = shard.clock.now_ms()
+    missing = [key for key in keys if _fresh_value(shard, key, now) is None]
+    return [(Get(key, lease=wanted), shard.holds(key)) for key in missing]
 
 
 def are_far_from_loads(shard: Shard, keys: list[str], wanted: int) -> bool:
@@ -466,7 +360,7 @@ def are_far_from_loads(shard: Shard, keys: list[str], wanted: int) -> bool:
     now = shard.clock.now_ms()
     for key in keys:
         packed = _fresh_value(shard, key, now)
-        if packed is None or _is_due_early(shard, key, packed, now, REFRESH_DUE):
+        if packed is None or shard.loading.is_due_early(key, packed, now, REFRESH_DUE):
             return False
     return True
 
@@ -475,7 +369,7 @@ def draw_refresh(shard: Shard, operation: Get) -> None:
     """On a replica, sets REFRESH_DUE as often as the primary would grant an early refresh."""
     now = shard.clock.now_ms()
     packed = _fresh_value(shard, operation.key, now)
-    if packed is not None and _is_due_early(shard, operation.key, packed, now, 0):
+    if packed is not None and shard.loading.is_due_early(operation.key, packed, now, 0):
         operation.lease |= REFRESH_DUE
 
 

@@ -145,19 +145,18 @@ class Keyspace:
         If `exact`, or if the transaction also reads the key, `ttl_ms` applies without jitter, as in `expire`.
         """
         self.check_value_size(key, len(value))
-        head = Entry(b"", 0, self.now, load_ms=expiry.implicit_load_ms(self._shard, key))
+        head = Entry(b"", 0, self.now)
+        self._shard.loading.add_load_times(key, head, b"")
         if ttl_ms and (exact or (self._may_read and key in self._operation.reads)):
-            head.expires = self._exact_expiry(key, ttl_ms)
+            head.expires, head.stale_if_error_ms = self._exact_expiry(key, ttl_ms), 0
             if head.load_ms:  # A loaded value and no lock: Django's get_or_set writes conditionally.
                 head.stale_ms = self._shard.namespaces.of(key).stale_ms
         else:
             times = expiry.expiry_times(self._shard, key, min(ttl_ms, _MAX_TTL_MS), 0, self.now)
             head.expires, head.stale_ms = times
-            if head.load_ms:
-                head.stale_if_error_ms = self._shard.namespaces.of(key).fallback_ms
         may_be_lock = ttl_ms and exact and not head.load_ms
         if not may_be_lock:
-            expiry.limit_to_window(self._shard, key, head)
+            self._shard.loading.limit_to_window(key, head, b"")
         self.mark_replaced(key)
         self._stage(key, Item("value", head, value))
 
@@ -253,7 +252,7 @@ class Keyspace:
         expires = self._exact_expiry(key, entry.expires - self.now if entry.expires else 0)
         head = entry.successor(self.now, expires)
         head.collection = entry.collection
-        expiry.limit_to_window(self._shard, key, head)
+        self._shard.loading.limit_to_window(key, head, b"")
         if not entry.collection:
             self._stage(key, Item("value", head, entry.value))
             return
@@ -305,7 +304,7 @@ class Keyspace:
         item = self.staged.get(key)
         if item is None or item.kind:
             return True
-        if self._shard.settling.covers(key):
+        if self._shard.namespaces.of(key).settle_ms:
             return False
         self.source_version = 0
         return True

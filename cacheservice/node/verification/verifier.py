@@ -15,7 +15,7 @@ from cacheservice.errors import format_key
 from cacheservice.node.loading.load_limits import LoadLimits
 from cacheservice.node.memory.budgets import BudgetedTable, text_bytes
 from cacheservice.node.namespaces import NamespacePolicy
-from cacheservice.node.operations import SHORT_FIRST, Lease, Verification
+from cacheservice.node.operations import Lease, Verification
 from cacheservice.node.shard.observer import HitVerifier
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
@@ -110,7 +110,7 @@ class Verifier(HitVerifier):
             check = None
         is_sampled = shard.random.random() < share
         if check is not None:
-            if is_sampled and self._admits(self._first_loads, key, now):
+            if is_sampled and shard.loading.admits_verification(key, self._first_loads.of(key), now):
                 check.hits += 1
             is_due = check.stage is _Stage.SECOND_LOAD
             return self._lease(key, check, self._second_loads, short_first, now) if is_due else None
@@ -162,33 +162,19 @@ class Verifier(HitVerifier):
         del self._unreviewed[:REVIEWS_PER_STEP]
         return len(self._unreviewed) > 0
 
-    def _admits(self, limits: LoadLimits, key: str, now: int) -> bool:
-        """Counts a load towards `limits`, unless it would exceed them, or take the place of a needed one."""
-        if not self._shard.leases.origins.of(key).has_spare_place(now / 1_000):
-            return False
-        needed, own = self._shard.load_limits.of(key), limits.of(key)
-        return (needed is None or needed.is_idle(now)) and (own is None or not own.wait_ms(now))
-
     def _lease(
         self, key: str, check: _Check, limits: LoadLimits, short_first: bool, now: int
     ) -> Lease | None:
-        shard = self._shard
-        if shard.leases.running_since(key) or not self._admits(limits, key, now):
-            return None
-        lease_ms = shard.namespaces.of(key).lease_ms
-        lease = shard.leases.take(
-            key, SHORT_FIRST if short_first else 0, lease_ms, shard.load_limits.of(key), True
-        )
-        if not isinstance(lease, Lease):
-            return None
-        check.token = lease.token
-        return Lease(lease.token, lease.lease_ms, verify=True)
+        lease = self._shard.loading.lease_to_verify(key, limits.of(key), short_first, now)
+        if lease is not None:
+            check.token = lease.token
+        return lease
 
     def _review(self, key: str, check: _Check, packed: bytes | None, now: int) -> bool:
         """Returns whether a verification goes on. Ends it if its value or its first load is gone."""
         shard = self._shard
         if check.stage is _Stage.FIRST_LOAD:
-            if shard.leases.running_since(key) and shard.leases.is_held_with(key, check.token):
+            if shard.loading.is_running(key, check.token):
                 return True
         elif packed is not None and created_at(packed) == check.created:
             # A gradual flush is an invalidation that may take its time.

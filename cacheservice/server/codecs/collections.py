@@ -23,7 +23,7 @@ from cacheservice.node.collections.edit import Edit
 from cacheservice.node.collections.hashes import NEVER, ExpiringValue
 from cacheservice.node.collections.sorted_sets import AddRule, ScoreRange, SortedSetView
 from cacheservice.node.collections.stored import StoredCollection
-from cacheservice.node.loading.leases import MAX_SHARED_BYTES
+from cacheservice.node.loading.loading import MAX_SHARED_BYTES
 from cacheservice.node.operations import (
     CollectionOutcome,
     CollectionRead,

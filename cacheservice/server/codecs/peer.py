@@ -13,7 +13,7 @@ from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.batches.columns import without_rows
 from cacheservice.node.cluster.transport import Origin
-from cacheservice.node.loading.permits import Demand, Loan, Report
+from cacheservice.node.loading.messages import Demand, Loan, Report
 from cacheservice.node.operations import (
     Operation,
     Result,

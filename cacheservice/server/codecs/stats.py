@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cacheservice.node.loading.origins import Origins
+from cacheservice.node.loading.loading import OriginFigures
 from cacheservice.node.misses.causes import MissCounts
 from cacheservice.node.misses.removals import MissCause
 from cacheservice.node.verification.verifier import Verdict, VerifiedHits
@@ -58,16 +58,15 @@ def fill_verified(usage: pb.NamespaceUsage, hits: VerifiedHits, now: int) -> Non
         usage.verified.stale_seconds_ago = (now - hits.stale_at) / 1_000
 
 
-def origin_loads(origins: Origins, now: float) -> list[pb.OriginLoads]:
-    """`now` is in seconds."""
+def origin_loads(origins: list[OriginFigures]) -> list[pb.OriginLoads]:
     return [
         pb.OriginLoads(
-            origin=name,
-            running=origin.rule.running(now),
-            usual=origin.concurrency.usual(now),
-            highest=origin.concurrency.highest(),
-            suggested=origin.concurrency.suggested(now),
-            max_concurrent_loads=origin.stated_limit,
+            origin=origin.name,
+            running=origin.running,
+            usual=origin.usual,
+            highest=origin.highest,
+            suggested=origin.suggested,
+            max_concurrent_loads=origin.max_concurrent_loads,
         )
-        for name, origin in origins.by_name.items()
+        for origin in origins
     ]

@@ -91,7 +91,7 @@ class AdminServicer:
         await scheduler.pause("statistics")
         slow_calls = self._slow_calls()
         await scheduler.pause("statistics")
-        leases = self._node.shard.leases.stats
+        loads = self._node.shard.loading.figures()
         flushing_ms = self._node.flusher.remaining_ms()
         return pb.StatsResponse(
             node_id=self._settings.node_id,
@@ -115,12 +115,12 @@ class AdminServicer:
             hints=len(self._node.replicator.hints),
             handed_off=self._node.handoff.handed_off,
             too_far_ahead=self._node.shard.too_far_ahead,
-            leases_granted=leases.granted,
-            early_refreshes=leases.early,
-            fills_refused=leases.refused,
-            loads_failed=leases.failed,
-            waiting=self._node.lease_waits.waiting,
-            loads_delayed=leases.delayed,
+            leases_granted=loads.granted,
+            early_refreshes=loads.early,
+            fills_refused=loads.refused,
+            loads_failed=loads.failed,
+            waiting=self._node.waiting.callers,
+            loads_delayed=loads.delayed,
             let_go=self._node.handoff.dropped_unowned,
             left_to_hand_off=self._node.left_behind(),
             parts=[stats_codec.store_part(namespace, store) for namespace, store in parts.items()],
@@ -138,7 +138,7 @@ class AdminServicer:
             slow_calls=slow_calls,
             regions=self._regions(),
             redis_refusals=self._refusals(),
-            origins=stats_codec.origin_loads(self._node.shard.leases.origins, self._clock.now_ms() / 1_000),
+            origins=stats_codec.origin_loads(loads.origins),
             flushes=len(flushing_ms),
             flush_remaining_seconds=max(flushing_ms, default=0) / 1_000,
         )

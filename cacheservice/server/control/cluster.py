@@ -36,11 +36,11 @@ class ClusterServicer:
         self._encoded: tuple[tuple[Member, ...], bytes] = (), b""
         self._origins = [
             pb.OriginSettings(
-                name=name,
-                namespaces=origin.namespaces if name else [],
-                max_concurrent_loads=origin.stated_limit,
+                name=origin.name,
+                namespaces=origin.namespaces if origin.name else [],
+                max_concurrent_loads=origin.max_concurrent_loads,
             )
-            for name, origin in node.shard.leases.origins.by_name.items()
+            for origin in node.shard.loading.figures().origins
         ]
         self._has_limit = any(origin.max_concurrent_loads for origin in self._origins)
         if self._has_limit:

@@ -48,7 +48,7 @@ async def maintain_store(shard: Shard, clock: Clock) -> None:
 
     chores: list[tuple[str, Callable[[], bool | None]]] = [
         *(("store", partial(now, part.maintain)) for part in shard.store.parts.values()),
-        ("leases", shard.leases.maintain),
+        ("leases", shard.loading.maintain),
         ("tombstones", shard.tombstones.expire),
         ("tombstones", shard.range_tombstones.expire),
         ("freeing", partial(now, shard.lazy_free.maintain)),

@@ -323,75 +323,74 @@ class NodeMetrics:
         )
 
     def _loads(self, series: Series) -> None:
-        leases = self._node.shard.leases
-        series.gauge("cacheservice.lease.held", "{lease}", "Leases to load a value.", leases.held)
-        series.counter("cacheservice.lease.granted", "{lease}", "Leases granted.", leases.stats.granted)
+        loads = self._node.shard.loading.figures()
+        series.gauge("cacheservice.lease.held", "{lease}", "Leases to load a value.", loads.held)
+        series.counter("cacheservice.lease.granted", "{lease}", "Leases granted.", loads.granted)
         series.counter(
             "cacheservice.lease.early",
             "{lease}",
             "Leases granted for entries that had not expired yet.",
-            leases.stats.early,
+            loads.early,
         )
         series.counter(
             "cacheservice.lease.extra",
             "{lease}",
             "Leases granted because another load of the key had outlasted lease_seconds.",
-            leases.stats.extra,
+            loads.extra,
         )
         series.counter(
             "cacheservice.load.not_cacheable",
             "{load}",
             "Loaded values that were too large, could not be encoded, or were refused by cache_if.",
-            leases.stats.not_cacheable,
+            loads.not_cacheable,
         )
         series.counter(
             "cacheservice.load.failed",
             "{load}",
             "Loads that failed, or did not finish in time.",
-            leases.stats.failed,
+            loads.failed,
         )
         series.counter(
             "cacheservice.load.rejected",
             "{load}",
             "Loaded values that were not stored, because the key had been written or invalidated meanwhile.",
-            leases.stats.refused,
+            loads.refused,
         )
         series.counter(
             "cacheservice.load.delayed",
             "{load}",
             "Loads that had to wait because of max_concurrent_loads or max_loads_per_second.",
-            leases.stats.delayed,
+            loads.delayed,
         )
-        origins, now = leases.origins, self._node.now_ms() / 1_000
         series.gauge(
             "cacheservice.load.running",
             "{load}",
             "Loads that hold a place at their origin.",
-            by("cacheservice.origin", {name: it.rule.running(now) for name, it in origins.by_name.items()}),
+            by("cacheservice.origin", {origin.name: origin.running for origin in loads.origins}),
         )
         series.gauge(
             "cacheservice.load.at_limit",
             "{origin}",
             "Origins whose queue for max_concurrent_loads has stood within the last minute.",
-            len(origins.where(lambda origin: origin.is_at_limit(now))),
+            sum(origin.is_at_limit for origin in loads.origins),
         )
         series.gauge(
             "cacheservice.load.silent_lenders",
             "{origin}",
             "Origins whose lender has not responded, so that this node uses its fixed share of the limit.",
-            len(origins.where(lambda origin: origin.is_lender_silent)),
+            sum(origin.is_lender_silent for origin in loads.origins),
         )
         series.counter(
             "cacheservice.load.provisional",
             "{load}",
             "Values that were cached only until the end of settle_seconds.",
-            self._node.shard.settling.provisional,
+            loads.provisional,
         )
         series.gauge(
             "cacheservice.load.waiting",
             "{caller}",
             "Callers waiting for another caller's load.",
-            self._node.lease_waits.waiting,
+            self._node.waiting.callers,
         )
         series.gauge(
             "cacheservice.pop.waiting",

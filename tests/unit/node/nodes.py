@@ -100,7 +100,7 @@ class Cluster:
             node.run_hinted_handoff(),
             node.handoff.run(),
             node.flusher.run(),
-            node.lending.run(),
+            node.waiting.run(),
         )
         self._tasks[name] = [asyncio.create_task(each) for each in loops]
         if self.region is not None:

@@ -113,11 +113,11 @@ def backdate_start(server: NodeServer) -> None:
 
 
 def end_initial_settle_window(server: NodeServer) -> None:
-    server._node.shard.settling._as_holder = RoleHistory(LONG_AGO)
+    server._node.shard.loading._settling._as_holder = RoleHistory(LONG_AGO)
 
 
 def set_lease_clock(server: NodeServer, clock: ManualClock) -> None:
-    server._node.shard.leases._clock = clock
+    server._node.shard.loading._leases._clock = clock
 
 
 def shorten_slices(server: NodeServer) -> None:
@@ -140,7 +140,7 @@ def has_seen_retries(server: NodeServer) -> bool:
 
 
 def lease_polls_started(server: NodeServer) -> int:
-    return server._node.lease_waits._polls_started
+    return server._node.waiting._waits._polls_started
 
 
 def redis_buffer_bytes(server: NodeServer) -> int:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from random import Random
 
 from cacheservice.clock import ManualClock
+from cacheservice.node.loading.interfaces import LoadingCalls
+from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
     Get,
@@ -12,6 +15,7 @@ from cacheservice.node.operations import (
     Operation,
     Release,
     ReleaseResult,
+    Result,
     Set,
     SetResult,
     Success,
@@ -22,6 +26,14 @@ from cacheservice.store import Store
 
 LEASE_MS, RETRY_MS = 3_000, 7_000
 POLICY = NamespacePolicy(lease_ms=LEASE_MS, retry_ms=RETRY_MS, absent_ttl_ms=400)
+
+
+def lease_waits(
+    shard: Shard, transport: LoadingCalls, execute: Callable[[list[Get], int], Awaitable[list[Result]]]
+) -> LeaseWaits:
+    """Returns the waits of up to eight callers, whose polls go to `execute`."""
+    leases, max_bytes = shard.loading._leases, shard.max_response_bytes
+    return LeaseWaits(shard.node_id, leases, shard.clock, shard.budgets, transport, execute, 8, max_bytes)
 
 
 class Fixture:

@@ -72,10 +72,10 @@ def test_slow_answers_never_pause_a_key_and_their_text_is_not_kept() -> None:
     at = Fixture()
     for kind in [ErrorKind.ANSWER] * 3 + [ErrorKind.OUTAGE, ErrorKind.ANSWER] * 2:
         fail(at, kind, POLICY.slow_failure_ms)
-    past = at.shard.leases.unstored("a")
+    past = at.shard.loading._leases.unstored("a")
     assert past is not None
     assert "secret" not in past.reason
-    assert at.shard.leases.stats.failed == 2
+    assert at.shard.loading.figures().failed == 2
 
 
 @PERIODS

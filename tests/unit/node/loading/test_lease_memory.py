@@ -19,7 +19,7 @@ LEASES = 10_000
 @pytest.mark.slow
 def test_a_lease_takes_little_memory() -> None:
     keys = [f"product:{number}" for number in range(LEASES)]
-    leases = Fixture().shard.leases
+    leases = Fixture().shard.loading._leases
     tracemalloc.start()
     for key in keys:
         leases.take(key, TO_LOAD, 1_000)
@@ -32,7 +32,7 @@ def test_the_oldest_leases_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cacheservice.node.memory.budgets.MAX_TABLE_BYTES", 11 * (LEASE_BYTES + LOAD_BYTES))
     at = Fixture()
     tokens = [at.token(key) for key in "abcdefghijkl"]
-    assert at.shard.leases.held == 10
+    assert at.shard.loading.figures().held == 10
     assert not at.set(lease_token=tokens[0]).stored
 
 
@@ -41,14 +41,14 @@ def test_a_failure_is_forgotten_in_time() -> None:
     at.release(at.token(), "down")
     for ms, is_known in ((LATE_MS - 1, True), (1, False)):
         at.clock.advance(ms)
-        at.shard.leases.maintain()
-        assert bool(at.shard.leases.unstored("a")) == is_known
+        at.shard.loading.maintain()
+        assert bool(at.shard.loading._leases.unstored("a")) == is_known
 
 
 def test_a_late_token_counts_for_a_while_and_is_then_forgotten() -> None:
     """Also behind an older lease that is still being renewed."""
     at = Fixture()
-    clock, leases = at.clock, at.shard.leases
+    clock, leases = at.clock, at.shard.loading._leases
     renewed, late = (leases.take(key, TO_LOAD, LEASE_MS) for key in ("renewed", "late"))
     assert isinstance(renewed, Lease)
     assert isinstance(late, Lease)
@@ -64,7 +64,7 @@ def test_a_late_token_counts_for_a_while_and_is_then_forgotten() -> None:
 
 async def test_maintenance_drops_long_expired_leases_in_short_steps() -> None:
     at = Fixture()
-    leases = at.shard.leases
+    leases = at.shard.loading._leases
     for number in range(3 * EXPIRATIONS_PER_STEP):
         leases.take(f"k{number}", TO_LOAD, LEASE_MS)
     at.clock.advance(LEASE_MS + LATE_MS)

@@ -42,7 +42,7 @@ def test_one_caller_is_given_the_lease_and_its_fill_is_for_all(at: Fixture) -> N
     assert second.is_awaited
     assert at.set(b"loaded", lease_token=first.lease.token).stored
     assert (at.read().outcome, at.read().value, at.read().lease) == (GetOutcome.HIT, b"loaded", None)
-    assert at.shard.leases.held == 0
+    assert at.shard.loading.figures().held == 0
 
 
 def take_short(at: Fixture) -> bytes:
@@ -54,9 +54,9 @@ def take_short(at: Fixture) -> bytes:
 def lasts(at: Fixture, ms: int) -> bool:
     """Whether the lease expires after exactly `ms`. Lets that time pass."""
     at.clock.advance(ms - 1)
-    is_held = bool(at.shard.leases.running_since("a"))
+    is_held = bool(at.shard.loading._leases.running_since("a"))
     at.clock.advance(1)
-    return is_held and not at.shard.leases.running_since("a")
+    return is_held and not at.shard.loading._leases.running_since("a")
 
 
 def test_a_short_lease_is_long_once_it_is_renewed(at: Fixture) -> None:
@@ -90,14 +90,14 @@ def test_a_lease_that_expired_long_ago_leaves_the_next_one_short(at: Fixture) ->
 
 def test_a_plain_read_neither_takes_nor_sees_the_lease(at: Fixture) -> None:
     assert reading.get(at.shard, Get("a")).lease is None
-    assert at.shard.leases.held == 0
+    assert at.shard.loading.figures().held == 0
 
 
 def test_a_token_is_good_once(at: Fixture) -> None:
     token = at.token()
     assert at.set(lease_token=token).stored
     assert at.set(b"again", lease_token=token).reason is NotStored.LEASE_VOID
-    assert at.shard.leases.stats.refused == 1
+    assert at.shard.loading.figures().refused == 1
 
 
 @pytest.mark.parametrize("token", [b"?", b"\0" * 16, b"\xff" * 16])
@@ -171,7 +171,7 @@ def test_a_lost_loaders_lease_is_given_on_though_the_clock_moves_on_meanwhile() 
 def test_silent_loaders_do_not_block_other_loads(at: Fixture) -> None:
     for lost in range(5):
         assert at.token()
-        assert at.shard.leases.stats.failed == lost
+        assert at.shard.loading.figures().failed == lost
         at.clock.advance(LEASE_MS)
 
 

@@ -67,7 +67,9 @@ async def release(cluster: Cluster, tokens: dict[str, bytes]) -> None:
 def wait_for(cluster: Cluster, via: str, key: str, timeout_ms: int = 30_000) -> Any:
     node, read = cluster.nodes[via], Get(key, lease=TO_LOAD)
     first = node.coordinator.execute([read], timeout_ms)
-    return LoadingRead(node.coordinator, node.lease_waits, node.shard.clock, read, first, timeout_ms).future
+    return LoadingRead(
+        node.coordinator, node.waiting._waits, node.shard.clock, read, first, timeout_ms
+    ).future
 
 
 async def timed(work: Awaitable[Any]) -> tuple[Any, float]:

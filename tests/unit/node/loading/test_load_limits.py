@@ -93,7 +93,7 @@ def test_the_others_wait_for_their_turn(at: Fixture) -> None:
     assert at.read("b").lease is not None
     assert at.read("b").load_failure is None
     assert at.read("a").is_awaited
-    assert (at.shard.leases.stats.delayed, at.shard.leases.stats.failed) == (2, 0)
+    assert (at.shard.loading.figures().delayed, at.shard.loading.figures().failed) == (2, 0)
     at.clock.advance(PAUSE_MS)
     assert at.read("a").lease is not None
 

@@ -27,7 +27,9 @@ async def cluster() -> Cluster:
 def begin(cluster: Cluster, via: str, key: str = KEY, timeout_ms: int = 15_000, lease_ms: int = 0) -> Any:
     node, read = cluster.nodes[via], Get(key, lease=TO_LOAD, lease_ms=lease_ms)
     first = node.coordinator.execute([read], timeout_ms)
-    return LoadingRead(node.coordinator, node.lease_waits, node.shard.clock, read, first, timeout_ms).future
+    return LoadingRead(
+        node.coordinator, node.waiting._waits, node.shard.clock, read, first, timeout_ms
+    ).future
 
 
 async def take(cluster: Cluster, via: str = "n2", **options: Any) -> bytes:
@@ -89,7 +91,7 @@ async def test_a_caller_waits_for_nearly_all_of_its_time(cluster: Cluster, via: 
 
 @pytest.mark.parametrize("has_waited", [False, True])
 async def test_the_lease_of_a_caller_that_has_left_is_released(cluster: Cluster, has_waited: bool) -> None:
-    leases = cluster.nodes["n2"].shard.leases
+    leases = cluster.nodes["n2"].shard.loading._leases
     if has_waited:
         await take(cluster, lease_ms=500)
     cluster.response_ms = 30
@@ -106,7 +108,7 @@ async def test_waiters_are_limited_and_one_that_has_left_makes_room() -> None:
     with pytest.raises(Overloaded):
         await begin(cluster, "n2")
     waiting.cancel()
-    await cluster.until(lambda: not cluster.nodes["n2"].lease_waits.waiting, seconds=1.1)
+    await cluster.until(lambda: not cluster.nodes["n2"].waiting.callers, seconds=1.1)
 
 
 async def test_a_wait_survives_the_primary(cluster: Cluster) -> None:

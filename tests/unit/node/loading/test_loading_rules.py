@@ -97,7 +97,7 @@ def test_without_the_value_a_waiter_loads_itself(monkeypatch: pytest.MonkeyPatch
     at.do(Delete("a"))
     at.set(bytes(size), lease_token=token)
     at.clock.advance(ms)
-    at.shard.leases.maintain()
+    at.shard.loading.maintain()
     assert at.read(ticket=early).awaited_load is AwaitedLoad.NOT_CACHEABLE
 
 
@@ -124,7 +124,7 @@ def test_earlier_callers_load_themselves_within_the_limit(release: Release, deci
 
 def test_an_unknown_token_answers_no_waiter(at: Fixture) -> None:
     early, token, _ = second_load(at)
-    at.shard.leases.keep_only(lambda _: False)
+    at.shard.loading._leases.keep_only(lambda _: False)
     at.set(lease_token=token)
     at.release(token, "404")
     assert at.read(ticket=early).lease
@@ -249,7 +249,7 @@ def hung_loads(at: Fixture, keys: str, periods: int) -> list[tuple[int, str, byt
 def test_overdue_loads_let_others_begin_and_the_first_value_wins(at: Fixture, winner: int) -> None:
     loads = hung_loads(at, "a", 16)
     assert [period for period, _, _ in loads] == [0, 1, 3, 7, 15]
-    assert at.shard.leases.stats.extra == 4
+    assert at.shard.loading.figures().extra == 4
     assert at.set(lease_token=loads.pop(winner)[2]).stored
     assert not any(at.set(lease_token=token).stored for _, _, token in loads)
 

@@ -9,7 +9,6 @@ import pytest
 
 from cacheservice.errors import CacheServiceError, DeadlineExceeded
 from cacheservice.node.collections.stored import start_of
-from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
     SHORT_FIRST,
@@ -30,6 +29,7 @@ from cacheservice.node.tasks import resolve
 from cacheservice.server.codecs.collections import decode
 from cacheservice.store import value_start
 from cacheservice.v1.collections_pb2 import CollectionOptions, SetAddRequest
+from tests.unit.node.loading.leasing import lease_waits
 from tests.unit.node.nodes import TIMEOUT_MS, Cluster, key_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -150,7 +150,7 @@ async def begin_wait(cluster: Cluster, via: str) -> asyncio.Task[list[Result]]:
     first = await cluster.read(via, KEY, lease=True)
     assert first.is_awaited
     poll = Get(KEY, lease=True, ticket=first.ticket)
-    return asyncio.create_task(cluster.nodes[via].lease_waits.wait_for_loads([poll], [first], 20_000, 21_000))
+    return asyncio.create_task(cluster.nodes[via].waiting.wait_for_loads([poll], [first], 20_000, 21_000))
 
 
 @pytest.mark.parametrize("via", ["n1", "n2"])
@@ -210,7 +210,7 @@ async def test_a_waits_last_poll_has_the_calls_deadline(cluster: Cluster) -> Non
         timeouts.append(timeout_ms)
         return [miss]
 
-    waits = LeaseWaits(execute, node.transport, node.shard, node.shard.clock, 8)
+    waits = lease_waits(node.shard, node.transport, execute)
     await waits.wait(Get(KEY, lease=True, ticket=miss.ticket), 1_000, 20_000)
     assert min(timeouts) > 18_000
 
@@ -226,7 +226,7 @@ async def test_a_wait_goes_on_if_a_shared_poll_runs_out_of_another_callers_time(
         return [results.pop(0)]
 
     waits, read = (
-        LeaseWaits(execute, cluster.nodes["n1"].transport, shard, shard.clock, 8),
+        lease_waits(shard, cluster.nodes["n1"].transport, execute),
         Get(KEY, lease=True, ticket=miss.ticket),
     )
     assert await asyncio.gather(*[waits.wait(read, 1_000, each) for each in (100, 20_000)]) == [late, hit]
@@ -242,7 +242,7 @@ async def test_a_free_place_wakes_a_waiting_caller() -> None:
     writing.apply(node.shard, Release(other, lease.token))
     released_at = node.now_ms()
     await waiting
-    assert node.shard.leases.running_since(KEY) == [released_at]
+    assert node.shard.loading._leases.running_since(KEY) == [released_at]
 
 
 async def test_a_value_without_room_ends_its_lease(cluster: Cluster) -> None:

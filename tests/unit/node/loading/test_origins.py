@@ -99,12 +99,15 @@ def test_callers_that_load_after_a_quick_failure_need_places_too() -> None:
     at.release(at.token(), "refused")
     reads = [at.read("a", ticket) for _ in range(8)]
     assert [each.awaited_load for each in reads] == [AwaitedLoad.FAILED] * 7 + [None]
-    assert sum(at.shard.leases.renew("a", each.lease.token, LEASE_MS) for each in reads if each.lease) == 7
+    assert (
+        sum(at.shard.loading._leases.renew("a", each.lease.token, LEASE_MS) for each in reads if each.lease)
+        == 7
+    )
 
 
 def test_a_key_that_moves_to_another_node_frees_its_place(single: Fixture) -> None:
     single.token()
-    single.shard.leases.keep_only(lambda _: False)
+    single.shard.loading._leases.keep_only(lambda _: False)
     assert admitted(single) == 1
 
 
@@ -191,7 +194,7 @@ def test_a_query_is_admitted_whole_or_not_at_all(single: Fixture) -> None:
 def test_loads_that_were_held_back_are_forgotten(single: Fixture) -> None:
     assert admitted(single) == 1
     single.clock.advance(LEASE_MS)
-    single.shard.leases.maintain()
+    single.shard.loading.maintain()
     assert single.shard.budgets.by_resource["delayed loads"].total == 0
 
 
@@ -214,7 +217,7 @@ def test_the_nodes_shares_add_up_to_the_limit(limit: int, weights: list[int]) ->
 
 
 def test_a_node_that_drains_keeps_its_share() -> None:
-    origins = limited(6).shard.leases.origins
+    origins = limited(6).shard.loading._leases.origins
     for name in "abc":
         origins.ring_changed(Ring([RingMember("a"), RingMember("b")], 1), name, "abc")
         assert origins.of("key").rule.share == 2
@@ -226,7 +229,7 @@ def test_whichever_node_serves_a_colocated_origin_has_its_whole_limit() -> None:
 
 def test_a_part_of_a_place_is_a_part_of_the_time() -> None:
     at, loads = limited(1), 0
-    at.shard.leases.origins.of("a").rule.share = 0.25
+    at.shard.loading._leases.origins.of("a").rule.share = 0.25
     for number in range(400):
         lease = at.read(f"k{number}").lease
         at.clock.advance(100)
@@ -238,7 +241,7 @@ def test_a_part_of_a_place_is_a_part_of_the_time() -> None:
 
 def test_a_storm_is_reported_and_does_not_become_usual() -> None:
     at = Fixture(replace(POLICY, lease_ms=60_000))
-    origin, reports = at.shard.leases.origins.of("a"), []
+    origin, reports = at.shard.loading._leases.origins.of("a"), []
     for minute, count in enumerate([2] * 20 + [40, 2, 2]):
         tokens = {key: at.token(key) for key in [f"{minute}:{number}" for number in range(count)]}
         at.clock.advance(30_000)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.loading.permits import Borrower, Demand, Ledger, Loan, Report
+from cacheservice.node.loading.messages import Demand, Loan, Report
+from cacheservice.node.loading.permits import Borrower, Ledger
 
 NAMES = "abc"
 STEPS = st.lists(

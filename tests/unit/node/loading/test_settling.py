@@ -28,7 +28,7 @@ CHANGES: dict[str, Step] = {
     "prefix": lambda node: node.shard.add_range_tombstone(
         RangeTombstone(RangeKind.PREFIX, "", node.shard.next_version())
     ),
-    "gap": lambda node: node.shard.settling.term_began(lambda _: True, has_gap=True),
+    "gap": lambda node: node.shard.loading._settling.term_began(lambda _: True, has_gap=True),
 }
 FILLS: dict[str, Step] = {
     "leased": lambda node: node.set(tags=("t",), lease_token=node.token()),
@@ -46,7 +46,7 @@ def settled(policy: NamespacePolicy = POLICY) -> Fixture:
 
 
 def window_end(node: Fixture, key: str = "a") -> int | None:
-    return node.shard.settling.window_end(key, (), node.clock.now_ms())
+    return node.shard.loading._settling.window_end(key, (), node.clock.now_ms())
 
 
 @pytest.mark.parametrize("fill", FILLS)
@@ -114,13 +114,13 @@ def test_locks_and_older_entries_keep_their_time_to_live() -> None:
 
 def test_a_new_term_unsettles_only_the_keys_that_are_new_here() -> None:
     node = settled()
-    node.shard.settling.term_began(lambda key: key == "a", has_gap=True)
+    node.shard.loading._settling.term_began(lambda key: key == "a", has_gap=True)
     node.clock.advance(SETTLE_MS)
-    node.shard.settling.term_began(lambda _: True, has_gap=False)
+    node.shard.loading._settling.term_began(lambda _: True, has_gap=False)
     assert not window_end(node, "a")
     for _ in range(2 * MAX_TERMS):
         assert window_end(node, "b")
-        node.shard.settling.term_began(lambda _: True, has_gap=False)
+        node.shard.loading._settling.term_began(lambda _: True, has_gap=False)
 
 
 def test_a_busy_table_errs_rarely_and_only_towards_later() -> None:

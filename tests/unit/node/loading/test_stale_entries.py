@@ -155,7 +155,7 @@ def test_a_value_that_is_slow_to_load_is_loaded_before_it_expires() -> None:
             given += 1
             at.release(found.lease.token)
     assert given / 4_000 == pytest.approx(math.exp(-2), rel=0.2)
-    assert at.shard.leases.stats.early == given
+    assert at.shard.loading.figures().early == given
 
 
 def test_early_refresh_can_be_switched_off_and_needs_to_know_the_load_time() -> None:

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import Overloaded
-from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.node.memory.budgets import UNRESTRICTED, Accounts, BudgetedTable, Budgets
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
@@ -44,6 +43,7 @@ from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.node.tombstones.version_table import ROW_BYTES, VersionTable
 from cacheservice.store import Store
 from tests.simulation.transport import DirectTransport
+from tests.unit.node.loading.leasing import lease_waits
 from tests.waiting import until
 
 LIMIT = 200_000
@@ -218,11 +218,11 @@ def test_range_tombstones_of_one_application_neither_displace_others_nor_void_th
     for number in range(MANY):
         invalidate(shard, f"greedy:{number}:", kind)
     assert shard.range_tombstones.above("shop:old", ["shop:old"])
-    assert shard.check_lease("shop:1", tokens["shop:1"], ["shop:tag"]) is None
+    assert check(shard, "shop:1", tokens["shop:1"], ["shop:tag"]) is None
     assert not shard.range_tombstones.above("greedy:0:1", ["greedy:0:"])
-    assert shard.check_lease("greedy:0:1", tokens["greedy:0:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
+    assert check(shard, "greedy:0:1", tokens["greedy:0:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
     if kind is RangeKind.TAG:
-        assert shard.check_lease("shop:1", tokens["shop:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
+        assert check(shard, "shop:1", tokens["shop:1"], ["greedy:0:"]) is NotStored.LEASE_VOID
 
 
 def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Shard) -> None:
@@ -231,26 +231,30 @@ def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Sha
     for number in range(MANY):
         lease(shard, f"greedy:{number}")
         fail(shard, f"greedy:failed:{number}")
-    assert shard.leases.held < MANY
-    assert shard.leases.is_held_with("shop:1", token)
-    assert shard.leases.pause_of("shop:2", True)
-    assert shard.leases.unstored("greedy:failed:0") is None
+    assert shard.loading.figures().held < MANY
+    assert shard.loading._leases.is_held_with("shop:1", token)
+    assert shard.loading._leases.pause_of("shop:2", True)
+    assert shard.loading._leases.unstored("greedy:failed:0") is None
+
+
+def check(shard: Shard, key: str, token: bytes, tags: list[str]) -> NotStored | None:
+    return shard.loading.check(key, token, tags, shard.version(key))
 
 
 def take(shard: Shard, key: str) -> bytes:
-    granted = shard.leases.take(key, TO_LOAD | NEEDS_NO_PERMIT, 1_000)
+    granted = shard.loading._leases.take(key, TO_LOAD | NEEDS_NO_PERMIT, 1_000)
     assert isinstance(granted, Lease)
     return granted.token
 
 
 def share(shard: Shard, key: str) -> None:
     token = take(shard, key)
-    shard.leases.share(key, token, AwaitedLoad.VALUE, key.encode(), True)
-    shard.leases.release(key, token)
+    shard.loading._leases.share(key, token, AwaitedLoad.VALUE, key.encode(), True)
+    shard.loading._leases.release(key, token)
 
 
 FILLS: dict[str, Callable[[Shard, str], object]] = {
-    "leases": lambda shard, key: shard.leases.take(key, TO_LOAD | NEEDS_NO_PERMIT, 1_000),
+    "leases": lambda shard, key: shard.loading._leases.take(key, TO_LOAD | NEEDS_NO_PERMIT, 1_000),
     "unstored loads": lambda shard, key: reading.release(
         shard, Release(key, take(shard, key), key[::-1], tags=(key + "t",))
     ),
@@ -276,7 +280,7 @@ async def test_one_application_leaves_room_for_others_to_wait(shard: Shard, budg
     async def never(_reads: list[Get], _timeout_ms: int) -> list[Result]:
         raise AssertionError(await asyncio.Event().wait())
 
-    waits = LeaseWaits(never, DirectTransport(), shard, ManualClock(), 8)
+    waits = lease_waits(shard, DirectTransport(), never)
     keys = ["greedy:1"] * 8 + ["shop:1"]
     tasks = [asyncio.create_task(waits.wait(Get(key, lease=TO_LOAD), 60_000, 60_000)) for key in keys]
     await until(lambda: waits.waiting)

@@ -103,7 +103,7 @@ async def test_a_strict_collection_is_not_read_under_the_rules_of_another_namesp
 async def test_a_waiter_does_not_share_a_read_that_began_before_it() -> None:
     cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(is_strict=True))).start()
     via, read = outsider(KEY), Get(KEY, lease=True)
-    waits = cluster.nodes[via].lease_waits
+    waits = cluster.nodes[via].waiting._waits
     await cluster.write("n2", KEY, b"old")
     cluster.response_ms = 100
     first = asyncio.create_task(waits.wait(read, 1_000, TIMEOUT_MS))

@@ -206,7 +206,7 @@ async def test_a_quota_takes_no_lease_from_a_cold_start() -> None:
     await flood(cluster, partial(Get, lease=True), 1_000)
     shard = cluster.nodes["n1"].shard
     assert shard.memory.tables > 1.5 * MIN_QUOTA_TABLE_BYTES
-    assert shard.leases.oldest_version(f"{OWN}{0:01000}")
+    assert shard.loading.leased_version(f"{OWN}{0:01000}")
 
 
 @pytest.mark.parametrize("heir", ["n2", "n3"], ids=["failover", "handoff"])

@@ -226,7 +226,7 @@ async def test_a_reader_changes_nothing_and_makes_nobody_wait(callers: Callers) 
         for probe in PROBES:
             await callers.ask("reader", probe)
             assert shard.change(KEY) == before, probe
-            assert shard.leases.held == len(shard.range_tombstones) == 0, probe
+            assert shard.loading.figures().held == len(shard.range_tombstones) == 0, probe
     assert not callers.server._pubsub.topics.primary.published
 
 

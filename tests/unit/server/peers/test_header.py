@@ -17,7 +17,7 @@ from cacheservice.errors import ClusterIdMismatch, NodeIdMismatch, ProtocolMisma
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
 from cacheservice.node.cluster.configuration import Message, Step
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
-from cacheservice.node.loading.permits import Demand, Report
+from cacheservice.node.loading.messages import Demand, Report
 from cacheservice.node.operations import Get
 from cacheservice.node.regions.messages import Action, Request
 from cacheservice.peer.v1 import peer_pb2

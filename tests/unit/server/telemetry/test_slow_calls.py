@@ -298,7 +298,7 @@ async def test_a_reader_waits_for_what_another_one_loads(stack: AsyncExitStack) 
     node, channel = await two_nodes(stack)
 
     async def load(_: str) -> bytes:
-        await until(lambda: node._node.lease_waits.waiting)
+        await until(lambda: node._node.waiting.callers)
         await asyncio.sleep(LATE)
         return b"v"
 
@@ -308,7 +308,7 @@ async def test_a_reader_waits_for_what_another_one_loads(stack: AsyncExitStack) 
         lease = driver_pb2.LeaseOptions(wait_ms=20_000)
         async with Client(address_of(node), timeout=20) as client:
             loading = asyncio.create_task(client.get_or_load(OWN, load))
-            await until(lambda: node._node.shard.leases.held)
+            await until(lambda: node._node.shard.loading.figures().held)
             if method == "Get":
                 await cache.Get(driver_pb2.GetRequest(key=OWN, lease=lease))
             else:
