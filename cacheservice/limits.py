@@ -50,8 +50,8 @@ MIN_PERIOD_SECONDS: Final = 0.001
 """Shortest period of a rate limit."""
 MIN_LEASE_SECONDS: Final = 0.1
 MAX_LEASE_SECONDS: Final = 3_600
-THREAD_HELD_BACK_SECONDS: Final = 2.0
-"""How long a thread stays in a queue of loads that has come to stand. All of a server's may be in it."""
+THREAD_QUEUED_SECONDS: Final = 2.0
+"""How long a thread stays in a queue of loads once that is backed up. All of a server's may be in it."""
 MAX_ATTEMPT_SECONDS: Final = 10.0
 """Time after which an attempt to write expires. A node keeps the record of its retry for at least as long."""
 

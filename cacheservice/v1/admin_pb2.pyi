@@ -564,7 +564,7 @@ class OriginLoads(_message.Message):
     origin: _builtins.str
     """The origin's name; empty for that of the top level."""
     running: _builtins.int
-    """Loads that hold a place now."""
+    """Loads that hold a permit now."""
     usual: _builtins.float
     """The average in a busy minute (the 90th percentile), without loads that failed slowly."""
     highest: _builtins.int

@@ -50,7 +50,7 @@ async def end(client: Adapter, calls: list[Call], **outcome: Any) -> None:
     await asyncio.gather(*calls, return_exceptions=True)
 
 
-async def assert_held_back(
+async def assert_queued(
     client: Adapter, namespace: str, why: str, limit: str = "wait_ms", reason: str = "ORIGIN_BUSY"
 ) -> None:
     for doublings in range(7):  # A caller may give up before it has learnt why.

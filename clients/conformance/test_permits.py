@@ -21,7 +21,7 @@ from cacheservice.node.loading.leases import Leases
 from cacheservice.origin import AT_LIMIT
 from cacheservice.testing import LocalCluster, free_port
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling
-from clients.conformance.loads import assert_held_back, begin, end, in_each, leave, load, new_key
+from clients.conformance.loads import assert_queued, begin, end, in_each, leave, load, new_key
 from clients.conformance.proxy import Proxy
 from clients.conformance.stored import ask_for_lease, take_lease, until_stored
 
@@ -95,10 +95,10 @@ async def play_nested_loads(client: Adapter) -> None:
     holder = await begin(client, partner, 1)
     [page] = await begin(client, users, 1)
     price = await nest(client, page, partner)
-    await assert_held_back(client, partner, AT_LIMIT)  # Neither loader runs.
+    await assert_queued(client, partner, AT_LIMIT)  # Neither loader runs.
     await end(client, holder, value=1)
     assert await client.next_load() == price.id
-    await assert_held_back(client, partner, AT_LIMIT)  # The nested load has the permit.
+    await assert_queued(client, partner, AT_LIMIT)  # The nested load has the permit.
 
     innermost = price
     for namespace in (orders, partner):  # Any enclosing load lends its permit, not only the nearest.
@@ -165,7 +165,7 @@ async def test_a_permit_is_renewed_until_its_loader_ends(clients: list[Adapter],
         await leave(client, [cancelled])
         await asyncio.gather(*(until_renewed(key, RENEWALS) for key in keys))
         for namespace in ("users", "partner"):
-            await assert_held_back(client, f"{namespace}_{client}", AT_LIMIT)
+            await assert_queued(client, f"{namespace}_{client}", AT_LIMIT)
         await end(client, [voided, cancelled], error="cancelled")
 
     await in_each(clients, play)

@@ -26,7 +26,7 @@ from cacheservice.server.gateway import Gateway
 from cacheservice.testing import LocalCluster, free_port
 from cacheservice.v1.cluster_pb2 import DescribeRequest
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling
-from clients.conformance.loads import assert_held_back, begin, end, in_each, leave, load, new_key
+from clients.conformance.loads import assert_queued, begin, end, in_each, leave, load, new_key
 from clients.conformance.stored import HOUR_MS, ask_for_lease, take_lease, until_stored
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster() -> AsyncIterator[LocalCluster]:
-    """The namespaces users and orders share one place."""
+    """The namespaces users and orders share one permit."""
     limited = {"origin": "shop", "max_concurrent_loads": 1, "slow_failure_seconds": 3_600}
     async with LocalCluster(
         1, lease_seconds=3_600, namespaces={"users": limited, "orders": limited}
@@ -42,33 +42,33 @@ async def cluster() -> AsyncIterator[LocalCluster]:
         yield cluster
 
 
-async def a_place_is_held_until_the_loader_ends(client: Adapter, namespace: str, why: str) -> None:
+async def a_permit_is_held_until_the_loader_ends(client: Adapter, namespace: str, why: str) -> None:
     holder = await begin(client, namespace, 1)
     await leave(client, holder)
     waiting = client("get_or_load", key=new_key(namespace))
-    await assert_held_back(client, namespace, why)
+    await assert_queued(client, namespace, why)
     if client.language == "typescript":  # Go's wait_ms is a context. In Python, asyncio makes the error.
-        await assert_held_back(client, namespace, why, "deadline_ms", "TimeoutError")
+        await assert_queued(client, namespace, why, "deadline_ms", "TimeoutError")
     await end(client, holder, error="cancelled")
     await client.finish_load(value=1)
     assert await waiting == 1
 
 
-async def a_nested_load_needs_no_place(client: Adapter, namespace: str, why: str) -> None:
+async def a_nested_load_needs_no_permit(client: Adapter, namespace: str, why: str) -> None:
     [outer] = await begin(client, namespace, 1)
-    await assert_held_back(client, namespace, why)
+    await assert_queued(client, namespace, why)
     await end(client, [outer], nested=new_key(namespace), value=1)
     assert await outer == 1
 
 
-async def play_the_share(client: Adapter, places: int) -> None:
+async def play_the_share(client: Adapter, permits: int) -> None:
     """The client has an origin of two namespaces to itself."""
     users, orders = f"users_{client}", f"orders_{client}"
-    others = await begin(client, users, places - 1)
-    await a_place_is_held_until_the_loader_ends(client, orders, AT_LIMIT)
-    await a_nested_load_needs_no_place(client, orders, AT_LIMIT)
+    others = await begin(client, users, permits - 1)
+    await a_permit_is_held_until_the_loader_ends(client, orders, AT_LIMIT)
+    await a_nested_load_needs_no_permit(client, orders, AT_LIMIT)
     others += await begin(client, orders, 1)
-    await end(client, others + await begin(client, "unlimited", places + 1), value=1)
+    await end(client, others + await begin(client, "unlimited", permits + 1), value=1)
 
 
 async def test_in_an_outage_each_client_keeps_to_its_share(adapters: list[Adapter]) -> None:
@@ -104,15 +104,15 @@ async def test_the_limit_holds_across_namespaces_and_clients(clients: list[Adapt
         await end(holder, [await load(holder, old, ttl_ms=1, stale_if_error_ms=HOUR_MS)], value=1)
         await until_stored(raw, old, "MISS")
         calls = await begin(holder, "orders", 1)
-        await in_each(clients, assert_held_back, "users", AT_LIMIT)
+        await in_each(clients, assert_queued, "users", AT_LIMIT)
         assert {await each("get_or_load", key=old, stale_if_error_ms=HOUR_MS) for each in clients} == {1}
         await end(holder, calls, nested=new_key("users"), value=2)
         assert await calls[0] == 2
-        await a_place_is_held_until_the_loader_ends(holder, "users", AT_LIMIT)
+        await a_permit_is_held_until_the_loader_ends(holder, "users", AT_LIMIT)
 
 
 @pytest.mark.parametrize("outcome", [{"error": "no such row"}, {"unencodable": True}], ids=str)
-async def test_callers_that_load_for_themselves_need_places(
+async def test_callers_that_load_for_themselves_need_permits(
     client: Adapter, raw: Client, outcome: dict[str, Any]
 ) -> None:
     calls = [await load(client, key := new_key("users"))]
@@ -126,7 +126,7 @@ async def test_callers_that_load_for_themselves_need_places(
     await end(client, await begin(client, "orders", 1), value=1)  # No lease was left unused.
 
 
-async def test_a_caller_that_is_held_back_asks_once_a_second(
+async def test_a_caller_that_is_queued_asks_once_a_second(
     adapter: Adapter, raw: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Polls take most of a client's CPU time in a storm. The time for a failover must not shorten them."""
@@ -148,7 +148,7 @@ async def test_a_caller_that_is_held_back_asks_once_a_second(
         assert (await call, wait_ms) == (2, 1_000)
 
 
-async def test_a_thread_does_not_join_a_standing_queue_unless_it_asks_to(raw: Client) -> None:
+async def test_a_thread_does_not_join_a_backed_up_queue_unless_it_asks_to(raw: Client) -> None:
     """Only Python has a blocking client. The runner's own calls are those of a stub."""
     token = await take_lease(raw, key := new_key("users"))
     async for _ in polling():
@@ -190,7 +190,7 @@ async def test_a_late_value_is_stored_if_its_lease_is_valid(
     await client("cancel", call=call.id)
     if is_deleted:
         await raw.delete(key)
-    await assert_held_back(client, "orders", AT_LIMIT)
+    await assert_queued(client, "orders", AT_LIMIT)
     await end(client, [call], value=1)
     with pytest.raises(CallError, match="CANCELLED"):
         await call
@@ -198,7 +198,7 @@ async def test_a_late_value_is_stored_if_its_lease_is_valid(
     assert await raw.get(key) == (None if is_deleted else b"1")
 
 
-async def test_go_keeps_the_place_of_a_loader_beyond_its_load_timeout(
+async def test_go_keeps_the_permit_of_a_loader_beyond_its_load_timeout(
     adapters: list[Adapter], raw: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     freed = asyncio.Event()

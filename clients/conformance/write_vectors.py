@@ -123,7 +123,7 @@ def value_vectors() -> dict[str, list[Any]]:
 def origin_vectors() -> dict[str, list[Any]]:
     """Returns stories of one origin, which is created at 0 s. Each step acts on the loads `first` to `last`.
 
-    In a step "begin", each asks for a place, and `admitted` get one. In "fail" and "return", those end that
+    In a step "begin", each asks for a permit, and `admitted` get one. In "fail" and "return", those end that
     have begun. `limit` is the limit afterwards, or null.
     """
     engage: Steps = [(0, "begin", 1, 59), (2, "fail", 1, 59)]
@@ -138,7 +138,7 @@ def origin_vectors() -> dict[str, list[Any]]:
         _story("a share is rounded down", turns, 11, 3),
         _story("no client was counted", turns, 4, 0),
         _story("a large share", [(0, "begin", 1, 2_000)], 1_500, 1),
-        _story("more clients than places", rests, 2, 8),
+        _story("more clients than permits", rests, 2, 8),
         _story("every load times out", timeouts, 40, 1),
     ]
     return {"stories": stories}
@@ -155,7 +155,7 @@ def _story(name: str, steps: Steps, stated: int, clients: int) -> dict[str, Any]
                 origin.begin(load, str(load), at, OVERDUE_SECONDS)
                 admitted += 1
             else:
-                origin.hold_back(str(load), True, at)
+                origin.enqueue(str(load), True, at)
         limit = None if origin.share == inf else round(origin.share, 8)
         step = {"at": at, "do": action, "first": first, "last": last}
         results.append(step | {"admitted": admitted, "limit": limit})

@@ -42,7 +42,7 @@ type Config struct {
 	// quarter of it. The default is 3 seconds.
 	Timeout time.Duration
 	// LoadTimeout limits a Loader, and the wait for those of other callers. The default is one minute. If it is set,
-	// a caller whose load is held back waits for as long, instead of getting ErrOriginBusy after 10 seconds.
+	// a caller whose load is queued waits for as long, instead of getting ErrOriginBusy after 10 seconds.
 	LoadTimeout time.Duration
 	// IsOutage overrides what the error of a Loader means: an outage, which may get an old value, or else the
 	// application's answer, which never does. If ok is false, the client decides; see [Cache.GetOrLoad]. If it does

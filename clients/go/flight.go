@@ -28,21 +28,21 @@ const (
 
 // loads has what a client's callers of GetOrLoad share.
 type loads struct {
-	cluster   *cluster
-	timeout   time.Duration
-	placeWait time.Duration // For which a caller may be held back.
-	tooSlow   error         // The cause with which a loader's context ends after the timeout.
-	isOutage  predicate
-	life      context.Context
-	cancel    context.CancelFunc
-	waits     semaphore
-	refreshes semaphore
-	origins   outageOrigins
-	running   sync.WaitGroup
-	clock     atomic.Uint64 // Logical, since two times can be equal. A call that read a lower value began before the event.
-	mutex     sync.Mutex
-	flights   map[string]*flight // The latest of each key.
-	polls     sync.Map           // From pollKey to *poll.
+	cluster    *cluster
+	timeout    time.Duration
+	permitWait time.Duration // For which a caller may be queued.
+	tooSlow    error         // The cause with which a loader's context ends after the timeout.
+	isOutage   predicate
+	life       context.Context
+	cancel     context.CancelFunc
+	waits      semaphore
+	refreshes  semaphore
+	origins    outageOrigins
+	running    sync.WaitGroup
+	clock      atomic.Uint64 // Logical, since two times can be equal. A call that read a lower value began before the event.
+	mutex      sync.Mutex
+	flights    map[string]*flight // The latest of each key.
+	polls      sync.Map           // From pollKey to *poll.
 
 	unstoredBytes atomic.Int64
 }
@@ -68,7 +68,7 @@ type outcome struct {
 	kind         pb.ErrorKind        // Set if err is a loader's failure.
 	storedAt     uint64              // When the Set was sent that has stored it, by loads.clock.
 	isAbandoned  bool                // The loader's caller has left.
-	heldBack     *driver.LoadFailure // In an outage, why its load has got no place.
+	queued       *driver.LoadFailure // In an outage, why its load has got no permit.
 	refutesEntry bool                // It is from a verification that has shown the cached entry to be stale.
 }
 
@@ -143,7 +143,7 @@ type poll struct {
 
 func newLoads(c *cluster, config Config) *loads {
 	timeout := cmp.Or(config.LoadTimeout, time.Minute)
-	l := &loads{cluster: c, timeout: timeout, placeWait: cmp.Or(config.LoadTimeout, maxHeldBack), isOutage: config.IsOutage}
+	l := &loads{cluster: c, timeout: timeout, permitWait: cmp.Or(config.LoadTimeout, maxQueued), isOutage: config.IsOutage}
 	l.flights = map[string]*flight{}
 	l.tooSlow = kind(codes.DeadlineExceeded, "", fmt.Sprintf("the loader took over %v (Config.LoadTimeout)", timeout))
 	l.waits, l.refreshes = make(semaphore, maxLeaseWaits), make(semaphore, maxRefreshes)

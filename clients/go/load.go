@@ -27,9 +27,9 @@ const (
 	firstRenewal    = 250 * time.Millisecond // A quarter of a short lease. Faster loads send no renewal.
 	maxRenewalPause = 750 * time.Millisecond
 	permitMs        = 2_500                 // For which a node keeps a load's permit after a renewal, so that a process that ends loses it.
-	firstPause      = 20 * time.Millisecond // Of a caller that is held back in an outage. It doubles up to leaseWait.
+	firstPause      = 20 * time.Millisecond // Of a caller that is queued in an outage. It doubles up to leaseWait.
 	minPatience     = 20 * time.Millisecond // Or else requests that are almost late would all go to the origin.
-	maxHeldBack     = 10 * time.Second      // Unless Config.LoadTimeout is set.
+	maxQueued       = 10 * time.Second      // Unless Config.LoadTimeout is set.
 	maxNestedWait   = 10 * time.Second      // Of a loader for another load, which may be waiting for it in turn.
 )
 
@@ -72,7 +72,7 @@ type recentlyChanged struct{}
 // nothing. An overloaded node is first asked again for all of Config.Timeout.
 //
 // The nodes' max_concurrent_loads limits how many loads run at a time, also without the cluster. A caller
-// that is held back gets an old value within [StaleIfError], or waits for its turn. It gets [ErrOriginBusy] after 10
+// that is queued gets an old value within [StaleIfError], or waits for its turn. It gets [ErrOriginBusy] after 10
 // seconds, or after Config.LoadTimeout if that is set. If its context ends first, the error matches that one's too.
 //
 // A loader's error goes only to its own caller. An outage, such as a timeout, a lost connection or HTTP 503, is replaced
@@ -178,8 +178,8 @@ type load struct {
 	waitEnds    time.Time
 	frame       *frame
 	isImpatient bool                // It is in a loader, and loads for itself once its wait for another load is over.
-	heldBack    *driver.LoadFailure // Why nobody may load the key yet, if that is so.
-	freePlace   func()              // Set if its load has one of the client's places in an outage.
+	queued      *driver.LoadFailure // Why nobody may load the key yet, if that is so.
+	freePermit  func()              // Set if its load has one of the client's permits in an outage.
 
 	verification *driver.Verification // Under a lease for that, the loader fills it in.
 }
@@ -199,7 +199,7 @@ func (r reading) mustWait() bool {
 		r.awaited == driver.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED && (r.failure == nil || r.failure.MayWait)
 }
 
-// get tries the cache again for as long as the load is held back in an outage.
+// get tries the cache again for as long as the load is queued in an outage.
 func (l load) get(ctx context.Context) outcome {
 	if l.inLoader {
 		l.cluster.awaitTopology(ctx)
@@ -208,7 +208,7 @@ func (l load) get(ctx context.Context) outcome {
 	for pause, askedAt := firstPause, l.began; ; pause, askedAt = min(2*pause, leaseWait), time.Now() {
 		l.planWait()
 		result := l.try(ctx)
-		if l.heldBack = result.heldBack; l.heldBack == nil {
+		if l.queued = result.queued; l.queued == nil {
 			return result
 		}
 		if l.isRefused(askedAt) {
@@ -236,7 +236,7 @@ func (l *load) planWait() {
 func (l load) try(ctx context.Context) outcome {
 	found, err := l.read(ctx)
 	for round, began, askedAt := 0, time.Now(), l.began; err == nil && found.mustWait(); round++ {
-		l.heldBack = found.failure
+		l.queued = found.failure
 		// All who wait for a flight ask the node at the same moments, and so share that read.
 		if f := l.leased(l.key); f != nil && l.await(ctx, f.done, leaseWait-time.Since(f.began)%leaseWait) &&
 			f.isLoaded() && (l.calledAt < f.beganAt || l.calledAt < f.storedAt && !l.inLoader) {
@@ -251,7 +251,7 @@ func (l load) try(ctx context.Context) outcome {
 		l.frame.outer.addWait(began)
 	}
 	switch {
-	case err != nil && l.heldBack != nil && hasEnded(ctx):
+	case err != nil && l.queued != nil && hasEnded(ctx):
 		return l.stopWaiting(ctx)
 	case err != nil && (ctx.Err() != nil || !isOutage(err)):
 		return outcome{err: err}
@@ -350,7 +350,7 @@ func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ rea
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < wait+minAttempt {
 		wait = 0 // The deadline would end the unary call, which counts against the node.
 	}
-	if l.heldBack != nil {
+	if l.queued != nil {
 		patience = max(patience, l.cluster.timeout) // A late response must not let this caller pass.
 	}
 	options := &driver.LeaseOptions{ShortFirst: true, NeedsPermit: l.needsPermit}
@@ -387,18 +387,18 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 	if isInOutage {
 		awaited = 0
 	}
-	l.heldBack = nil
-	var heldBack *driver.LoadFailure
+	l.queued = nil
+	var queued *driver.LoadFailure
 	admit := func() bool {
 		if isInOutage && (!l.inLoader || l.needsPermit) {
-			l.freePlace, heldBack = l.origins.admit(l.key)
+			l.freePermit, queued = l.origins.admit(l.key)
 		}
-		return heldBack == nil
+		return queued == nil
 	}
 	for began := time.Now(); awaited < 2; {
 		f, wait := l.join(l.key, l.calledAt, isInOutage, admit)
 		if f == nil {
-			return outcome{heldBack: heldBack}
+			return outcome{queued: queued}
 		}
 		defer l.leave(l.key, f) // Not earlier, because the next round may wait for the same flight.
 		if wait == 0 {
@@ -424,7 +424,7 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 		}
 	}
 	if !admit() {
-		return outcome{heldBack: heldBack}
+		return outcome{queued: queued}
 	}
 	return l.lead(ctx, nil, nil)
 }
@@ -440,17 +440,17 @@ func (l load) mayWait(ctx context.Context) bool {
 	return l.interrupted(ctx) == nil && time.Now().Before(l.waitEnds)
 }
 
-// isRefused reports whether the caller was held back although it asked after its time. By then, a load that was hanging
-// when it came has lost its place.
+// isRefused reports whether the caller was queued although it asked after its time. By then, a load that was hanging
+// when it came has lost its permit.
 func (l load) isRefused(askedAt time.Time) bool {
 	waited := askedAt.Sub(l.began)
-	return l.heldBack != nil && (waited >= l.placeWait || l.inLoader && waited >= maxNestedWait)
+	return l.queued != nil && (waited >= l.permitWait || l.inLoader && waited >= maxNestedWait)
 }
 
 func (l load) stopWaiting(ctx context.Context) outcome {
 	switch err := l.interrupted(ctx); {
-	case l.heldBack != nil:
-		busy := loadError("ORIGIN_BUSY", "the key's load was held back: ", l.heldBack)
+	case l.queued != nil:
+		busy := loadError("ORIGIN_BUSY", "the key's load was queued: ", l.queued)
 		if err != nil {
 			busy = fmt.Errorf("%w (%w)", err, busy)
 		}
@@ -549,8 +549,8 @@ func (l load) runLoader(caller context.Context, lease *driver.LeaseAt, f *flight
 	if result.data, result.err = l.callLoader(watched); !result.hasReturned() {
 		result = l.failure(result.err)
 	}
-	if markReturned(); l.freePlace != nil {
-		l.freePlace()
+	if markReturned(); l.freePermit != nil {
+		l.freePermit()
 	}
 	if hasEnded(ctx) || !send(wanted, loaded, result) {
 		if err := l.interrupted(caller); err != nil {

@@ -104,7 +104,7 @@ func TestOutageHasTheLatestShareAndRefusesAfterTenSeconds(t *testing.T) {
 		_, err := f.cache.GetOrLoad(f.within(time.Second), f.key, f.never)
 		f.equal(errors.Is(err, ErrOriginBusy) && errors.Is(err, context.DeadlineExceeded), true)
 		callers.Wait()
-		f.equal(refused.Load(), int32(6)) // Two places have served two callers each.
+		f.equal(refused.Load(), int32(6)) // Two permits have served two callers each.
 	})
 }
 

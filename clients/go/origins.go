@@ -13,16 +13,16 @@ import (
 
 const atLimit = "the cache does not respond, and too many other values are being loaded from its origin (max_concurrent_loads)"
 
-// outageOrigins has a client's places for its loads while no node responds.
+// outageOrigins has a client's permits for its loads while no node responds.
 type outageOrigins struct {
 	cluster *cluster
 	mutex   sync.Mutex
 	byName  map[string]*origin.Origin
 }
 
-// admit gives the key's load a permit and returns the function that frees it, or returns why the load is held back.
+// admit gives the key's load a permit and returns the function that frees it, or returns why the load is queued.
 // Both are nil if it needs no permit.
-func (o *outageOrigins) admit(key string) (free func(), heldBack *driver.LoadFailure) {
+func (o *outageOrigins) admit(key string) (free func(), queued *driver.LoadFailure) {
 	v := o.cluster.view.Load()
 	settings := v.originOf(namespaceOf(key))
 	if settings.GetMaxConcurrentLoads() == 0 {
@@ -33,16 +33,16 @@ func (o *outageOrigins) admit(key string) (free func(), heldBack *driver.LoadFai
 	if o.byName[settings.Name] == nil {
 		o.byName[settings.Name] = new(origin.Origin)
 	}
-	places := o.byName[settings.Name]
-	places.Configure(settings.MaxConcurrentLoads, v.loadingClients)
-	place := places.Begin(time.Now())
-	if place == nil {
+	permits := o.byName[settings.Name]
+	permits.Configure(settings.MaxConcurrentLoads, v.loadingClients)
+	permit := permits.Begin(time.Now())
+	if permit == nil {
 		return nil, &driver.LoadFailure{Error: atLimit}
 	}
 	return func() {
 		o.mutex.Lock()
 		defer o.mutex.Unlock()
-		places.Free(place, time.Now())
+		permits.Free(permit, time.Now())
 	}, nil
 }
 

@@ -99,17 +99,17 @@ func TestOriginVectors(t *testing.T) {
 	f.is(json.Unmarshal(must(os.ReadFile("../conformance/vectors/origin.json")), &vectors), nil)
 	f.equal(len(vectors.Stories) > 0, true)
 	for _, story := range vectors.Stories {
-		o, places := new(origin.Origin), map[int]*origin.Place{}
+		o, permits := new(origin.Origin), map[int]*origin.Permit{}
 		o.Configure(story.Limit, story.Clients)
 		for _, step := range story.Steps {
 			now, admitted := time.UnixMilli(int64(step.At*1_000)), 0
 			for load := step.First; load <= step.Last; load++ {
 				if step.Do == "begin" {
-					if places[load] = o.Begin(now); places[load] != nil {
+					if permits[load] = o.Begin(now); permits[load] != nil {
 						admitted++
 					}
-				} else if places[load] != nil {
-					o.Free(places[load], now)
+				} else if permits[load] != nil {
+					o.Free(permits[load], now)
 				}
 			}
 			got, want := o.Limit(), cmp.Or(step.Limit, origin.Unlimited)

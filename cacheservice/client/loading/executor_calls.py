@@ -1,8 +1,8 @@
-"""Notes the calls that an async loader runs in threads, so that its load keeps its place until they end.
+"""Notes the calls that an async loader runs in threads, so that its load keeps its permit until they end.
 
 Cancelling a task does not stop its query in `asyncio.to_thread` or `sync_to_async`, and asyncio drops the
 only future that knows when that ends. Both go through the loop's `run_in_executor`, which is therefore
-wrapped. Keeping the place of every cancelled load instead would idle a database whose queries do stop.
+wrapped. Keeping the permit of every cancelled load instead would idle a database whose queries do stop.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A client's places for its loads while no node responds. cacheservice/origin.py has the rule."""
+"""A client's permits for its loads while no node responds. cacheservice/origin.py has the rule."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def _settings_of(namespace: str, topology: Topology) -> OriginSettings:
     return topology.origins[0] if topology.origins else OriginSettings()
 
 
-def free_place(flight: Flight) -> None:
-    """Frees the load's place at its origin, if it has one. It is idempotent."""
+def free_permit(flight: Flight) -> None:
+    """Frees the load's permit at its origin, if it has one. It is idempotent."""
     origin, flight.origin = flight.origin, None
     if origin is not None:
         origin.free(flight.tick, real_time())

@@ -23,7 +23,7 @@ class Warming:
     """The progress and rate limit of one `warm` call."""
 
     wait = WAIT_SECONDS
-    """Warming is a job, so it asks to wait for a place at the origin."""
+    """Warming is a job, so it asks to wait for a permit at the origin."""
 
     def __init__(self, rate: float | None, on_progress: Callable[[Warmed], object] | None = None) -> None:
         """`rate` is the maximum number of loads a second; None for no limit.

@@ -78,8 +78,8 @@ class _Lookup:
     """The response headers that dependencies had set before the endpoint was called."""
     load: Load | None = None
     """The lease, while this request makes the response for which others wait."""
-    place: Load | None = None
-    """Its place at the origin, while it makes a response without the lease."""
+    permit: Load | None = None
+    """Its permit at the origin, while it makes a response without the lease."""
     response: StoredResponse | None = None
     """The route's part of the response, if it may be served to other requests."""
     is_from_cache: bool = False
@@ -182,14 +182,14 @@ class Exchange:
             return placeholder
         try:
             result = await endpoint()
-            if lookup.place is not None:
-                await policy.cache.fill(lookup.place, _PASS, CachingOptions(ttl_ms=1))
+            if lookup.permit is not None:
+                await policy.cache.fill(lookup.permit, _PASS, CachingOptions(ttl_ms=1))
         except Exception as error:
             lookup.error = error
             raise
         finally:
-            if lookup.place is not None:
-                policy.cache.abandon(lookup.place)
+            if lookup.permit is not None:
+                policy.cache.abandon(lookup.permit)
             lookup.state_read = lookup.state.digests_read()
         if isinstance(result, Response):
             lookup.returned = list(result.raw_headers), getattr(result, "body", None)
@@ -248,7 +248,9 @@ class Exchange:
         except _RouteFailed as failure:
             return self._use(lookup, failure.response, "fwd=miss; collapsed")
         except LoadFailed as failure:  # If all requests called the route now, the database would not recover.
-            status = _with_detail("fwd=miss; collapsed", "the route keeps failing, or a limit holds it back")
+            status = _with_detail(
+                "fwd=miss; collapsed", "the route keeps failing, or its load is queued under a limit"
+            )
             headers = [(b"content-length", b"0"), (b"retry-after", b"%d" % failure.retry_after)]
             return self._use(lookup, StoredResponse(503, headers, b"", False), status)
         lookup.load, lookup.is_outdated = claim.load, claim.is_outdated
@@ -260,7 +262,7 @@ class Exchange:
 
     async def _pass(self, lookup: _Lookup, key: str, reason: str) -> bool:
         """Lets the route run without the key's lease, but within max_concurrent_loads."""
-        lookup.place = await lookup.policy.cache.take_place(key)
+        lookup.permit = await lookup.policy.cache.take_permit(key)
         self._status = _with_detail("fwd=miss", reason)
         return False
 

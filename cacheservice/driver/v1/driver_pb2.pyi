@@ -277,14 +277,14 @@ class LeaseOptions(_message.Message):
     and `verify`.
     """
     exclusive: _builtins.bool
-    """True: the lease serves as a mutex. However long it is renewed, no other caller gets one. It needs no place."""
+    """True: the lease serves as a mutex. However long it is renewed, no other caller gets one. It needs no permit."""
     query_id: _builtins.int
     """Not 0: one query will load the keys of the reads with this id, so the limits on loads count them
     as one load. Draw it at random for each query. BatchGet draws one if it is 0.
     """
     joins_query: _builtins.bool
     """True: the caller holds the lease of another key in this namespace, and will load both in one query. That load has
-    been counted, so this key is not held back.
+    been counted, so this key is not queued.
     """
     unbraked: _builtins.bool
     """True: the load needs no permit under max_concurrent_loads, because it is part of one that has a permit."""
@@ -292,11 +292,11 @@ class LeaseOptions(_message.Message):
     """True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again."""
     tokenless: _builtins.bool
     """True: the caller will store the value without the token, as a Redis client does. Any write of the key then frees
-    the load's place.
+    the load's permit.
     """
     cannot_wait: _builtins.bool
-    """True: the caller will load after any miss. Under max_concurrent_loads it then gets a lease and a place beside
-    another load of the key, or is held back.
+    """True: the caller will load after any miss. Under max_concurrent_loads it then gets a lease and a permit beside
+    another load of the key, or is queued.
     """
     needs_permit: _builtins.bool
     """True: the load needs a permit although the read has in_loader, because no enclosing load has the same origin."""
@@ -343,13 +343,15 @@ class LoadFailure(_message.Message):
     retry_after_ms: _builtins.int
     """Milliseconds until the next caller is given the lease; 0 when that may be at once."""
     may_wait: _builtins.bool
-    """True: the load is held back by max_concurrent_loads or max_loads_per_second, and `error` says by which.
+    """True: the load is queued by max_concurrent_loads or max_loads_per_second, and `error` says by which.
     Waiting callers get leases in turn. retry_after_ms is the time after which to ask again.
     """
     queue_stands: _builtins.bool
-    """True: the queue for a place is long and has lasted. A caller that holds a thread should fail instead of joining it."""
+    """True: the queue for a permit is backed up: it is long and has lasted. A caller that holds a thread should fail
+    instead of joining it.
+    """
     error_kind: _cache_pb2.ErrorKind.ValueType
-    """OTHER: `error` was released as that kind. Unspecified: an outage, which includes every load that is held back."""
+    """OTHER: `error` was released as that kind. Unspecified: an outage, which includes every load that is queued."""
     def __init__(
         self,
         *,
@@ -489,7 +491,7 @@ class GetResponse(_message.Message):
     @_builtins.property
     def load_failure(self) -> Global___LoadFailure:
         """Only for reads that requested the lease. Set while the key's loads are paused; see ReleaseLeaseRequest.error. Also
-        set when the load is held back (may_wait); on a MISS, the caller then waits as for another caller's load.
+        set when the load is queued (may_wait); on a MISS, the caller then waits as for another caller's load.
         """
 
     def __init__(
@@ -700,7 +702,7 @@ class ReleaseLeaseRequest(_message.Message):
     waited_ms: _builtins.int
     """Milliseconds for which the loader has waited for other loads. They do not make a failure or a cancellation slow."""
     still_loading: _builtins.bool
-    """True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place at
+    """True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its permit at
     its origin. Release it again, without this field, when the loader has returned.
     """
     permit_ms: _builtins.int
@@ -927,7 +929,7 @@ class BatchGetRequest(_message.Message):
     @_builtins.property
     def lease(self) -> Global___LeaseOptions:
         """As in GetRequest, for all keys; the response waits for the last of them. Load the leased keys in one query: the
-        missing keys of a namespace count as one load, and are held back all together or not at all.
+        missing keys of a namespace count as one load, and are queued all together or not at all.
         """
 
     @_builtins.property

@@ -2,7 +2,7 @@
 
 A GET that has missed asks for the key's lease. With the lease it returns nil, so the program loads the value,
 and its ordinary SET ends the lease. Without it, the GET returns a stale value, or waits for the new one.
-Under max_concurrent_loads, every nil starts a load, so a GET that gets no place is answered with an error.
+Under max_concurrent_loads, every nil starts a load, so a GET that gets no permit is answered with an error.
 
 A GET waits only while it is the sole command of its connection. Others may be those of callers that share the
 connection, and may include the awaited SET.
@@ -173,12 +173,12 @@ class StampedeGuard:
         return None
 
     def _refusal(self, key: str, result: Result) -> Error | None:
-        """Returns the error for a miss that gets no place under a stated limit. A nil would start a load."""
+        """Returns the error for a miss that gets no permit under a stated limit. A nil would start a load."""
         if not self._gateway.limits_loads(key):
             return None
         if isinstance(result, CacheServiceError):
             return error_reply(result)
-        failure = result.load_failure if isinstance(result, GetResult) and result.is_held_back else None
+        failure = result.load_failure if isinstance(result, GetResult) and result.is_queued else None
         if failure is None:
             return None
         return Error(f"ERR {format_key(key)} must not be loaded now: {failure.error} ({OriginBusy.reason})")
@@ -198,7 +198,7 @@ def _has_just_leased(connection: Connection, key: str) -> bool:
 
 
 def _may_wait(result: Result) -> bool:
-    """Most Redis callers hold a thread, and so do not join a standing queue."""
+    """Most Redis callers hold a thread, and so do not join a queue that is backed up."""
     if not (isinstance(result, GetResult) and result.is_awaited):
         return False
-    return result.load_failure is None or not result.load_failure.queue_stands
+    return result.load_failure is None or not result.load_failure.is_backed_up

@@ -138,7 +138,7 @@ class Facts:
     evicted: frozenset[str] = frozenset()
     """The colocated namespaces whose entries without a time to live were evicted within EVICTED_HOURS."""
     at_limit: frozenset[str] = frozenset()
-    """The origins whose queue for max_concurrent_loads has stood lately."""
+    """The origins whose queue for max_concurrent_loads has been backed up lately."""
     piling_up: frozenset[str] = frozenset()
     """The origins without a limit that have lately had far more slow loads at a time than usual."""
 

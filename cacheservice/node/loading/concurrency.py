@@ -9,7 +9,7 @@ KEPT_MINUTES: Final = 24 * 60
 USUAL_QUANTILE: Final = 0.9
 """The usual number is that of the day's busy hours, and not that of a storm."""
 HEADROOM: Final = 4
-SPARE_PLACES: Final = 3
+SPARE_PERMITS: Final = 3
 """For loads that meet by chance."""
 
 
@@ -45,11 +45,11 @@ class Concurrency:
 
     def suggested(self, now: float) -> float:
         """Returns this node's part of a generous max_concurrent_loads."""
-        return HEADROOM * self.usual(now) + SPARE_PLACES
+        return HEADROOM * self.usual(now) + SPARE_PERMITS
 
     def is_unusual(self, running: int) -> bool:
         """Whether that is more than the suggestion of the earlier minutes."""
-        return running > HEADROOM * self._usual + SPARE_PLACES
+        return running > HEADROOM * self._usual + SPARE_PERMITS
 
     def _end_minute(self, now: float) -> None:
         if self._peak and now >= self._minute_began + 60:

@@ -10,7 +10,7 @@ from contextvars import copy_context
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
 from cacheservice.keys import namespace_of
-from cacheservice.limits import THREAD_HELD_BACK_SECONDS
+from cacheservice.limits import THREAD_QUEUED_SECONDS
 from cacheservice.node.batches.response_size import fit_results
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.loading.interfaces import LoadingCalls
@@ -104,7 +104,7 @@ class LeaseWaits:
     ) -> list[Result]:
         """Returns the results of the reads, after calling `wait` for each miss that did not get its lease.
 
-        Of a query's keys that are held back, only the first of each origin waits, and the others follow.
+        Of a query's keys that are queued, only the first of each origin waits, and the others follow.
         """
 
         async def wait(row: int, read: Get, result: GetResult) -> None:
@@ -123,14 +123,14 @@ class LeaseWaits:
         if wait_ms:
             waits: dict[int | NodeOrigin, tuple[int, Get, GetResult]] = {}
             for row, read, result in _awaited(reads, results):
-                follows = result.is_held_back and read.lease >> QUERY_SHIFT > 0
+                follows = result.is_queued and read.lease >> QUERY_SHIFT > 0
                 waits.setdefault(self._leases.origins.of(read.key) if follows else row, (row, read, result))
             await asyncio.gather(*[wait(row, read, result) for row, read, result in waits.values()])
             await self._complete_query(reads, results, deadline)
         return fit_results(reads, results, self._max_response_bytes)
 
     async def _complete_query(self, reads: Sequence[Operation], results: list[Result], deadline: int) -> None:
-        """Gets the leases of keys that are held back although another primary has admitted their query."""
+        """Gets the leases of keys that are queued although another primary has admitted their query."""
         origin_of = self._leases.origins.of
         leased = [
             read.key
@@ -138,13 +138,13 @@ class LeaseWaits:
             if isinstance(result, GetResult) and result.lease is not None and not result.lease.verify
         ]
         namespaces, origins = set(map(namespace_of, leased)), set(map(origin_of, leased))
-        # Another namespace of the origin shares the query's place, but has its own max_loads_per_second.
+        # Another namespace of the origin shares the query's permit, but has its own max_loads_per_second.
         joining = {
             row: _next_read(
                 read, result, JOINS_QUERY if namespace_of(read.key) in namespaces else NEEDS_NO_PERMIT
             )
             for row, read, result in _awaited(reads, results)
-            if result.is_held_back and read.lease >> QUERY_SHIFT and origin_of(read.key) in origins
+            if result.is_queued and read.lease >> QUERY_SHIFT and origin_of(read.key) in origins
         }
         if joining:
             found = await self._execute(list(joining.values()), max(1, deadline - self._clock.now_ms()))
@@ -170,7 +170,7 @@ class LeaseWaits:
     ) -> list[Result]:
         """Waits as a client library would, with the caller's ticket, and returns the read's last result.
 
-        The caller may hold a thread, and so is kept out of a standing queue. Raises Overloaded.
+        The caller may hold a thread, and so is kept out of a queue that is backed up. Raises Overloaded.
         """
         result: Result = first
         began, patience_ms = self._clock.now_ms(), 0.0
@@ -178,9 +178,9 @@ class LeaseWaits:
         with self._counted(self._budgets.accounts.of(read.key)):
             while isinstance(result, GetResult) and result.is_awaited and not has_left():
                 now, failure = self._clock.now_ms(), result.load_failure
-                if now >= deadline or (failure and failure.queue_stands and now >= began + patience_ms):
+                if now >= deadline or (failure and failure.is_backed_up and now >= began + patience_ms):
                     break
-                patience_ms = THREAD_HELD_BACK_SECONDS * 1_000
+                patience_ms = THREAD_QUEUED_SECONDS * 1_000
                 poll = _next_read(read, result, keeps_ticket=True)
                 until = min(deadline, now + LONGEST_SLEEP_MS)
                 result = await self._wait(poll, until, call_deadline) or result

@@ -20,7 +20,7 @@ docs/design/loading.md gives the reasons for these rules:
 2. Only two slow failures in a row pause a key, so that nobody may load it. An invalidation ends the pause.
 3. When a load is overdue, one more may begin. The first value wins.
 
-A load that is due may still be *held back*, for a place at its origin (origins.py), or by load_limits.py.
+A load that is due may still be *queued*, for a permit at its origin (origins.py), or by load_limits.py.
 """
 
 from __future__ import annotations
@@ -59,10 +59,10 @@ from cacheservice.node.operations import (
     Value,
 )
 from cacheservice.node.tombstones.tombstones import RangeTombstones
-from cacheservice.origin import AT_LIMIT, Place
+from cacheservice.origin import AT_LIMIT, Permit
 
 MAX_FAILURE_BYTES = 4 << 20
-"""Memory limit in bytes for each of the tables of unstored and of held-back loads."""
+"""Memory limit in bytes for each of the tables of unstored and of queued loads."""
 MAX_SHARED_BYTES = 12 << 20
 """Memory limit for the values that are kept for waiting callers. Without its value, a caller loads itself."""
 LEASE_BYTES = 540
@@ -76,9 +76,9 @@ NOT_WRITTEN = (
 )
 MIN_RETRY_MS: Final = 20
 MAX_RETRY_MS: Final = 1_000
-"""A caller that gets no place is told to ask again after about as long as its key has waited.
+"""A caller that gets no permit is told to ask again after about as long as its key has waited.
 
-So free places mostly go to new callers, which still have the time to finish a load.
+So free permits mostly go to new callers, which still have the time to finish a load.
 """
 FIRST_PAUSE_MS = 250
 """Time after a first outage in which callers get the old value, if there is one, instead of a lease."""
@@ -94,7 +94,7 @@ MAX_EXTRA_LOADS: Final = 2
 """Maximum number of extra leases on a node: those granted because another load of the key is overdue."""
 # An extra load that becomes overdue itself no longer counts.
 MAX_TOKENS: Final = 5
-"""Maximum number of tokens per key that may still store a value, unless they hold places under a limit."""
+"""Maximum number of tokens per key that may still store a value, unless they hold permits under a limit."""
 OUTRUN_LOAD_TIMES: Final = 2
 """Once a key is written, its other loads without a token have this multiple of the first one's time."""
 RESERVED_MS: Final = 250
@@ -106,7 +106,7 @@ LATE_MS = 600_000
 EXPIRATIONS_PER_STEP = 40
 """Maximum number of rows that one call of `maintain` drops."""
 
-_WITHOUT_PLACE: Final = EXCLUSIVE | NEEDS_NO_PERMIT | JOINS_QUERY
+_WITHOUT_PERMIT: Final = EXCLUSIVE | NEEDS_NO_PERMIT | JOINS_QUERY
 _TOKEN_VERSION_BYTES: Final = 8
 _TOKEN_RANDOM_BITS: Final = 64
 
@@ -123,7 +123,7 @@ class LeaseStats:
     failed: int = 0
     """Loads that failed, or did not finish before the lease expired."""
     delayed: int = 0
-    """Loads that were held back."""
+    """Loads that were queued."""
     extra: int = 0
     """Leases granted because another load of the key was overdue."""
     not_cacheable: int = 0
@@ -147,10 +147,10 @@ class _Load:
         """Whether callers seem to have been waiting when the load began, so its value is kept for them."""
         self.is_void = False
         """Whether the key was deleted since. An invalidated tag or prefix shows only when the load ends."""
-        self.place: Place | None = None
-        """Its place at its origin, until the loader has ended."""
+        self.permit: Permit | None = None
+        """Its permit at its origin, until the loader has ended."""
         self.permit_ms = 0
-        """How long it keeps that place without a word from its caller; 0 if no word may come."""
+        """How long it keeps that permit without a word from its caller; 0 if no word may come."""
 
 
 class _KeyLoads:
@@ -242,7 +242,7 @@ class Leases:
         self._delayed: BudgetedTable[str, tuple[int, int]] = BudgetedTable(
             budgets, "delayed loads", MAX_FAILURE_BYTES
         )
-        """Keys whose load is held back, and when that has first and last happened."""
+        """Keys whose load is queued, and when that has first and last happened."""
         self._extra: list[_Load] = []
         self._first_number: int = BLANK_TICKET + 1 + random.getrandbits(61)
         """Random, so that the ticket of another node, or from before a restart, is not taken for ours."""
@@ -261,7 +261,7 @@ class Leases:
     ) -> Lease | LoadFailure | None:
         """Grants a lease, with the flags of `Get.lease`; returns None if the caller has to wait for a load.
 
-        Returns a LoadFailure if the key is paused, or the load is held back. `has_entry` says whether
+        Returns a LoadFailure if the key is paused, or the load is queued. `has_entry` says whether
         the caller can use an old value then. It has a `ticket` if its read continues a wait.
         """
         now = self._clock.now_ms()
@@ -277,7 +277,7 @@ class Leases:
         is_extra = len(running) >= MAX_VOID_LOADS or any(not load.is_void for load in running)
         if is_extra and not self._admits_extra(running, wanted, now):
             return self._load_beside(key, held, wanted, has_entry, now) if wanted & CANNOT_WAIT else None
-        if delay := self._hold_back(key, wanted, limit, ticket, has_entry, now):
+        if delay := self._enqueue(key, wanted, limit, ticket, has_entry, now):
             return delay
         load = self._begin_load(key, held, len(running), wanted, lease_ms, ticket, now)
         if is_extra:
@@ -299,7 +299,7 @@ class Leases:
         load.is_awaited = ticket > 0 or bool(held.loads) or key in self._unstored.rows
         while len(held.loads) >= MAX_TOKENS:
             oldest = min(held.loads, key=_expiry)
-            is_counted = self.holds_place(key, oldest.token) or (
+            is_counted = self.holds_permit(key, oldest.token) or (
                 oldest.is_tokenless and now < oldest.expires_at
             )
             if self.origins.of(key).stated_limit and is_counted:
@@ -311,14 +311,14 @@ class Leases:
             self.stats.failed += 1
         held.granted_at = now
         self.stats.granted += 1
-        self._give_place(key, load, wanted, lease_ms)
+        self._give_permit(key, load, wanted, lease_ms)
         return load
 
-    def _give_place(self, key: str, load: _Load, wanted: int, lease_ms: int) -> None:
+    def _give_permit(self, key: str, load: _Load, wanted: int, lease_ms: int) -> None:
         origin, began = self.origins.of(key), load.began / 1_000
         load.is_tokenless = wanted & TOKENLESS > 0
-        if not wanted & _WITHOUT_PLACE:
-            load.place = origin.begin(key, load.token, wanted >> QUERY_SHIFT, began, lease_ms / 1_000)
+        if not wanted & _WITHOUT_PERMIT:
+            load.permit = origin.begin(key, load.token, wanted >> QUERY_SHIFT, began, lease_ms / 1_000)
         origin.rule.leave_queue(key)
         if load.is_tokenless:
             origin.expect_write(load.token, began + self._namespaces.of(key).load_wait_ms / 1_000)
@@ -327,15 +327,15 @@ class Leases:
             self._keep_with_lease(key, load, load.expires_at)
 
     def _keep_with_lease(self, key: str, load: _Load, until: float) -> None:
-        """Keeps the load's place until that time, or for its `permit_ms`. A lease may have reached nobody."""
+        """Keeps the load's permit until then, or for its `permit_ms`. A lease may have reached nobody."""
         now = self._clock.now_ms()
         if now < load.expires_at:
             until = min(until, float(now + load.permit_ms)) if load.permit_ms else until
-            self._extend_permit(key, load.token, load.place, until, now)
+            self._extend_permit(key, load.token, load.permit, until, now)
 
-    def _extend_permit(self, key: str, token: bytes, place: Place | None, until: float, now: int) -> None:
-        if place is not None and now / 1_000 < place.overdue_at:
-            self.origins.of(key).rule.keep(token, place, until / 1_000)
+    def _extend_permit(self, key: str, token: bytes, permit: Permit | None, until: float, now: int) -> None:
+        if permit is not None and now / 1_000 < permit.overdue_at:
+            self.origins.of(key).rule.keep(token, permit, until / 1_000)
 
     def _new_token(self) -> bytes:
         random = self._random.getrandbits(_TOKEN_RANDOM_BITS)
@@ -350,7 +350,7 @@ class Leases:
     def _load_beside(
         self, key: str, held: _KeyLoads, wanted: int, has_entry: bool, now: int
     ) -> Lease | LoadFailure | None:
-        """Gives a caller a place beside the key's load. One key gets about half of the places.
+        """Gives a caller a permit beside the key's load. One key gets about half of the permits.
 
         Returns None if it needs none: there is no limit, or a whole lease has passed without a write.
         """
@@ -360,7 +360,7 @@ class Leases:
         origin, seconds = self.origins.of(key), now / 1_000
         at_limit = LoadFailure(AT_LIMIT, MIN_RETRY_MS, may_wait=True)
         if any(load.is_tokenless and load.expires_at <= now for load in held.loads):
-            return at_limit if origin.rule.queue_stands(seconds) else None
+            return at_limit if origin.rule.is_backed_up(seconds) else None
         if len(held.running(now)) > origin.limit() / 2:
             return LoadFailure(NOT_WRITTEN, MIN_RETRY_MS, may_wait=True)
         if has_entry or not origin.admits(wanted >> QUERY_SHIFT, seconds):
@@ -368,19 +368,19 @@ class Leases:
         load = self._begin_load(key, held, 0, wanted, policy.lease_ms, BLANK_TICKET, now)
         return Lease(load.token, policy.lease_ms)
 
-    def _hold_back(
+    def _enqueue(
         self, key: str, wanted: int, limit: LoadLimit | None, ticket: int, has_entry: bool, now: int
     ) -> LoadFailure | None:
         """Returns why a load has to wait; or else counts it towards `limit`."""
         query, since = wanted >> QUERY_SHIFT, self._delayed.rows.get(key, (now, now))[0]
         origin, seconds = self.origins.of(key), now / 1_000
-        if not (wanted & _WITHOUT_PLACE or origin.admits(query, seconds)):
+        if not (wanted & _WITHOUT_PERMIT or origin.admits(query, seconds)):
             pause_ms = min(MIN_RETRY_MS + now - since, MAX_RETRY_MS)
             # A caller that gets an old value does not queue.
             is_new = not has_entry and (not ticket or key not in self._delayed.rows)
-            stands = origin.hold_back(key, query, is_new, seconds)
+            is_backed_up = origin.enqueue(key, query, is_new, seconds)
             retry_ms = self._random.randint(pause_ms // 2, pause_ms)
-            failure = LoadFailure(AT_LIMIT, retry_ms, True, stands)
+            failure = LoadFailure(AT_LIMIT, retry_ms, True, is_backed_up)
         elif limit is not None and not wanted & JOINS_QUERY and (wait_ms := limit.wait_ms(now, query)):
             failure = LoadFailure(TOO_MANY_LOADS, wait_ms, may_wait=True)
         else:
@@ -394,7 +394,7 @@ class Leases:
         return failure
 
     def _end_delay(self, key: str) -> bool:
-        """Returns whether the key was held back."""
+        """Returns whether the key was queued."""
         if key not in self._delayed.rows:
             return False
         self._delayed.remove(key)
@@ -432,8 +432,8 @@ class Leases:
         if load is not None:
             load.permit_ms = permit_ms
         if permit_ms:
-            place = self.origins.of(key).rule.places.get(token) if load is None else load.place
-            self._extend_permit(key, token, place, float(now + permit_ms), now)
+            permit = self.origins.of(key).rule.permits.get(token) if load is None else load.permit
+            self._extend_permit(key, token, permit, float(now + permit_ms), now)
 
     def is_due_early(self, ttl_ms: int, load_ms: int, beta: float) -> bool:
         """Whether to refresh an entry before it expires in `ttl_ms`, decided at random (XFetch)."""
@@ -476,7 +476,7 @@ class Leases:
         decision = past.decision
         if isinstance(decision, LoadFailure):
             return GetResult(GetOutcome.MISS, load_failure=decision)
-        if delay := self._hold_back(key, wanted, limit, ticket, False, now):
+        if delay := self._enqueue(key, wanted, limit, ticket, False, now):
             return GetResult(GetOutcome.MISS, load_failure=delay, ticket=ticket)
         result, policy = GetResult(GetOutcome.MISS, awaited_load=decision), self._namespaces.of(key)
         if policy.max_concurrent_loads:  # Without a lease, nobody would report the end of this load.
@@ -504,14 +504,14 @@ class Leases:
     # Ending
 
     def loader_ended(self, key: str, token: bytes, has_returned: bool, waited_ms: int = 0) -> None:
-        """Frees a load's place. Call it before the lease ends, whatever became of that."""
+        """Frees a load's permit. Call it before the lease ends, whatever became of that."""
         origin, load = self.origins.of(key), self._find(key, token)
-        place = origin.rule.places.get(token)
+        permit = origin.rule.permits.get(token)
         if load is not None:  # Only its lease knows a load that is overdue.
-            place, load.place = load.place, None
-        if place is not None:
+            permit, load.permit = load.permit, None
+        if permit is not None:
             now = self._clock.now_ms()
-            took_ms = max(0, now - round(place.began * 1_000) - waited_ms)
+            took_ms = max(0, now - round(permit.began * 1_000) - waited_ms)
             is_slow = took_ms >= self._namespaces.of(key).slow_failure_ms
             origin.end(token, now / 1_000, took_ms / 1_000, has_returned, is_slow)
 
@@ -574,7 +574,7 @@ class Leases:
 
     def _give_up(self, key: str, token: bytes) -> _Load | None:
         load = self._end(key, token)
-        if load is not None and load.place is not None:  # Its loader is still running.
+        if load is not None and load.permit is not None:  # Its loader is still running.
             self._keep_with_lease(key, load, math.inf)
         return load
 
@@ -609,7 +609,7 @@ class Leases:
             self.may_exist = bool(self._held or self._unstored.rows or self._delayed.rows)
 
     def _end_tokenless(self, key: str, version: int) -> None:
-        """Ends the oldest load without a token, unless the write had one, and shortens the others' places.
+        """Ends the oldest load without a token, unless the write had one, and shortens the others' permits.
 
         Their callers may be running the same query, or may have shared the writer's and never write.
         """
@@ -670,8 +670,8 @@ class Leases:
         """Number of keys with a lease, including void and expired ones."""
         return len(self._held)
 
-    def holds_place(self, key: str, token: bytes) -> bool:
-        return token in self.origins.of(key).rule.places
+    def holds_permit(self, key: str, token: bytes) -> bool:
+        return token in self.origins.of(key).rule.permits
 
     def lacking_permits(self, misses: list[tuple[Get, bool]]) -> dict[NodeOrigin, set[int | str]]:
         """Returns the origins of which this node must borrow permits first, with the queries or keys to load.
@@ -693,7 +693,7 @@ class Leases:
     def _needs_permit(self, read: Get, has_entry: bool) -> bool:
         """Whether a read that finds no fresh entry would begin a load, as far as that is easy to tell."""
         key, past = read.key, self._unstored.rows.get(read.key)
-        if not read.lease & TO_LOAD or read.lease & _WITHOUT_PLACE or self.pause_of(key, has_entry):
+        if not read.lease & TO_LOAD or read.lease & _WITHOUT_PERMIT or self.pause_of(key, has_entry):
             return False
         if read.lease & CANNOT_WAIT or (past is not None and self._precedes(read.ticket, past.number)):
             return True
@@ -785,7 +785,7 @@ class Leases:
     def _forget(self, key: str) -> None:
         if held := self._held.get(key):
             for load in list(held.loads):
-                if self.holds_place(key, load.token):
+                if self.holds_permit(key, load.token):
                     self._keep_with_lease(key, load, math.inf)
                 self._end(key, load.token)
 

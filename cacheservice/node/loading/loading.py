@@ -177,8 +177,8 @@ class Loading:
         reason = "the value is too large" if release.too_large else release.not_cacheable
         if release.still_loading:
             leases.keep_permit(key, token, release.permit_ms)
-        # An overdue load has no place to keep, and only its lease still knows it.
-        if not release.still_loading or not leases.holds_place(key, token):
+        # An overdue load has no permit to keep, and only its lease still knows it.
+        if not release.still_loading or not leases.holds_permit(key, token):
             has_returned = (bool(reason) or release.verification is not None) and not release.error
             leases.loader_ended(key, token, has_returned or release.is_answer, release.waited_ms)
         # A failed verification must not keep a load from being tried that is needed.
@@ -315,7 +315,7 @@ class Loading:
 
     def admits_verification(self, key: str, own: LoadLimit | None, now: int) -> bool:
         """Counts a load towards the verifier's `own` limit, unless it exceeds that or delays a needed one."""
-        if not self._origins.of(key).has_spare_place(now / 1_000):
+        if not self._origins.of(key).has_spare_permit(now / 1_000):
             return False
         needed = self._limits.of(key)
         return (needed is None or needed.is_idle(now)) and (own is None or not own.wait_ms(now))

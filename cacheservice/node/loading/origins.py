@@ -16,11 +16,11 @@ from cacheservice.node.loading.messages import Demand, Loan, Report
 from cacheservice.node.loading.permits import Borrower
 from cacheservice.node.loading.waiting_nodes import WaitingNodes
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
-from cacheservice.origin import GONE_SECONDS, MAX_TRACKED, STANDING_SECONDS, Origin, Place, share_of
+from cacheservice.origin import BACKED_UP_SECONDS, GONE_SECONDS, MAX_TRACKED, Origin, Permit, share_of
 from cacheservice.ring import Ring, colocated_in
 
 REPORTED_SECONDS: Final = 60
-"""Time for which `status` reports a standing queue, or loads that have piled up."""
+"""Time for which `status` reports a queue that is backed up, or loads that have piled up."""
 WAKING_SECONDS: Final = 0.05
 """Time for which a permit is kept for a caller that has been woken. It may have left."""
 
@@ -48,7 +48,7 @@ class OriginFigures(NamedTuple):
 class NodeOrigin:
     """An origin as a primary sees it.
 
-    A place is named by the token of its lease, and outlasts the lease if the key is written.
+    A permit is named by the token of its lease, and outlasts the lease if the key is written.
     """
 
     def __init__(self, policy: NamespacePolicy, waiting_nodes: WaitingNodes) -> None:
@@ -78,15 +78,15 @@ class NodeOrigin:
         self._woken: dict[int, float] = {}
         """Likewise the keys whose callers have been told of a permit, and when."""
         self._queries: dict[int, bytes] = {}
-        """By the id of a query for several keys, the name of its place."""
+        """By the id of a query for several keys, the name of its permit."""
         self._admitted: dict[int, None] = {}
         """The latest queries that have got a permit, here or elsewhere. Their other keys need none."""
-        self._held_query = 0
-        self._held_key = ""
+        self._queued_query = 0
+        self._queued_key = ""
         """The key under which that query is in the queue."""
-        self._held_query_stands = False
+        self._is_backed_up = False
         self._tokenless: dict[bytes, float] = {}
-        self._stood_at = -inf
+        self._backed_up_at = -inf
         self._piled_up_at = -inf
         self._inspected_at = -inf
 
@@ -116,7 +116,7 @@ class NodeOrigin:
         """Returns the number of borrowed permits that no load has."""
         return 0 if self._borrower is None else self._borrower.spare(self.rule.running(now))
 
-    def has_spare_place(self, now: float) -> bool:
+    def has_spare_permit(self, now: float) -> bool:
         """Whether a verification may run. If only a block of permits is lacking, asks for one."""
         if self._borrower is not None and not (
             self.is_lender_silent or (self._borrower.is_block and self.spare(now))
@@ -125,33 +125,33 @@ class NodeOrigin:
             return False
         return self.admits(0, now) and 2 * self.rule.running(now) < self.limit()
 
-    def hold_back(self, key: str, query: int, is_new: bool, now: float) -> bool:
-        """Like `Origin.hold_back`. A query is one caller."""
+    def enqueue(self, key: str, query: int, is_new: bool, now: float) -> bool:
+        """Like `Origin.enqueue`. A query is one caller."""
         self._make_wish()
-        if not query or query != self._held_query or key == self._held_key:
-            self._held_key = key
-            self._held_query, self._held_query_stands = query, self.rule.hold_back(key, is_new, now)
-            if self._held_query_stands:
-                self._stood_at = now
-        return self._held_query_stands
+        if not query or query != self._queued_query or key == self._queued_key:
+            self._queued_key = key
+            self._queued_query, self._is_backed_up = query, self.rule.enqueue(key, is_new, now)
+            if self._is_backed_up:
+                self._backed_up_at = now
+        return self._is_backed_up
 
-    def begin(self, key: str, token: bytes, query: int, now: float, overdue_seconds: float) -> Place | None:
-        """Gives an admitted load its place. Returns None if its query has one."""
+    def begin(self, key: str, token: bytes, query: int, now: float, overdue_seconds: float) -> Permit | None:
+        """Gives an admitted load its permit. Returns None if its query has one."""
         if self.has_admitted(query):
             return None
         if query:
             self._admit(query)
-        place = self.rule.begin(token, key, now, overdue_seconds)
+        permit = self.rule.begin(token, key, now, overdue_seconds)
         if self._borrower is not None:
             self._borrower.take()
             if query:
-                if len(self._queries) > 2 * len(self.rule.places):
+                if len(self._queries) > 2 * len(self.rule.permits):
                     self._running_queries()
                 self._queries[query] = token
             self._changed()
-        self.concurrency.began(len(self.rule.places), now)
+        self.concurrency.began(len(self.rule.permits), now)
         self._inspect(now)
-        return place
+        return permit
 
     def end(self, token: bytes, now: float, seconds: float, has_returned: bool, is_slow: bool) -> None:
         self.free(token, now)
@@ -161,8 +161,8 @@ class NodeOrigin:
             self._free_overtaken(now - seconds, now)
 
     def free(self, token: bytes, now: float) -> None:
-        """Frees a load's place, if it has one, for a waiting caller here or on another node."""
-        if token in self.rule.places:
+        """Frees a load's permit, if it has one, for a waiting caller here or on another node."""
+        if token in self.rule.permits:
             self.rule.free(token, now)
             if self._borrower is not None:
                 running = self.rule.running(now)
@@ -176,8 +176,8 @@ class NodeOrigin:
 
         If a load that begins later than `by` is quick, the origin is not what keeps it, and it is given up.
         """
-        if len(self._tokenless) > 2 * len(self.rule.places):
-            self._tokenless = {name: at for name, at in self._tokenless.items() if name in self.rule.places}
+        if len(self._tokenless) > 2 * len(self.rule.permits):
+            self._tokenless = {name: at for name, at in self._tokenless.items() if name in self.rule.permits}
         self._tokenless[token] = by
 
     def _free_overtaken(self, began: float, now: float) -> None:
@@ -283,7 +283,7 @@ class NodeOrigin:
         self._set_silent(self.is_lender_silent)
 
     def fixed_share_of(self, node_id: str) -> float:
-        """Returns a node's fixed share: one place, and the others by weight, so that all add up to the limit.
+        """Returns a node's fixed share: one permit and the others by weight, so that all add up to the limit.
 
         A node without a weight has loads only in place of one that has.
         """
@@ -328,7 +328,7 @@ class NodeOrigin:
             self.on_change()
 
     def _running_queries(self) -> tuple[int, ...]:
-        self._queries = {query: name for query, name in self._queries.items() if name in self.rule.places}
+        self._queries = {query: name for query, name in self._queries.items() if name in self.rule.permits}
         return tuple(self._queries)
 
     # For operators
@@ -348,8 +348,8 @@ class NodeOrigin:
         )
 
     def is_at_limit(self, now: float) -> bool:
-        """Whether the queue for the stated limit has stood lately."""
-        return self.stated_limit > 0 and now < self._stood_at + REPORTED_SECONDS
+        """Whether the queue for the stated limit has been backed up lately."""
+        return self.stated_limit > 0 and now < self._backed_up_at + REPORTED_SECONDS
 
     def is_piling_up(self, now: float) -> bool:
         """Whether there is no stated limit, and lately far more slow loads have run at a time than usual."""
@@ -357,11 +357,11 @@ class NodeOrigin:
         return now < self._piled_up_at + REPORTED_SECONDS
 
     def _inspect(self, now: float) -> None:
-        if self.stated_limit or now < self._inspected_at + STANDING_SECONDS or not self.rule.running(now):
+        if self.stated_limit or now < self._inspected_at + BACKED_UP_SECONDS or not self.rule.running(now):
             return
         self._inspected_at = now
-        places = self.rule.places.values()
-        slow = [each for each in places if each.began + STANDING_SECONDS <= now]
+        permits = self.rule.permits.values()
+        slow = [each for each in permits if each.began + BACKED_UP_SECONDS <= now]
         if self.concurrency.is_unusual(len(slow)):
             self._piled_up_at = now
 

@@ -91,7 +91,7 @@ class Borrower:
         return demand.running + min(self._unused, demand.waiting)
 
 
-class _Account:
+class _MemberPermits:
     """What the lender knows of one member."""
 
     def __init__(self, fixed_share: float) -> None:
@@ -123,8 +123,8 @@ class _Account:
         self.unconfirmed_loan = self.told.number + 1
 
 
-def _turn(account: _Account) -> tuple[int, int]:
-    return account.held(), account.served
+def _turn(member: _MemberPermits) -> tuple[int, int]:
+    return member.held(), member.served
 
 
 class Ledger:
@@ -133,41 +133,41 @@ class Ledger:
     def __init__(self, limit: int, fixed_shares: Mapping[str, float]) -> None:
         """`fixed_shares` has each member's."""
         self._limit = limit
-        self._accounts = {node_id: _Account(share) for node_id, share in fixed_shares.items()}
+        self._members = {node_id: _MemberPermits(share) for node_id, share in fixed_shares.items()}
         self._unknown = set(fixed_shares)
         self._served = 0
         self._fair_share = 0
         self._short_until = -inf
 
     def receive(self, node_id: str, report: Report, now: float) -> None:
-        account = self._accounts[node_id]
-        if report.number <= account.report.number:
+        member = self._members[node_id]
+        if report.number <= member.report.number:
             return
-        account.report, account.is_silent = report, False
-        if account.counted_elsewhere:  # They stay, so that two nodes never each rely on the other's permit.
+        member.report, member.is_silent = report, False
+        if member.counted_elsewhere:  # They stay, so that two nodes never each rely on the other's permit.
             queries = report.demand.queries + report.demand.waiting_queries
-            account.counted_elsewhere = tuple([each for each in account.counted_elsewhere if each in queries])
-        if report.loan_number >= account.unconfirmed_loan:
-            account.unconfirmed_loan = 0
+            member.counted_elsewhere = tuple([each for each in member.counted_elsewhere if each in queries])
+        if report.loan_number >= member.unconfirmed_loan:
+            member.unconfirmed_loan = 0
         self._unknown.discard(node_id)
-        has_asked = account.wanted() > account.held()
+        has_asked = member.wanted() > member.held()
         free = self._allot(now)
-        if not self._unknown and now >= self._short_until and not account.unconfirmed_loan:
-            account.has_block = True
-            account.lent += free // len(self._accounts) if has_asked else 0
+        if not self._unknown and now >= self._short_until and not member.unconfirmed_loan:
+            member.has_block = True
+            member.lent += free // len(self._members) if has_asked else 0
 
     def mark_silent(self, node_id: str, now: float) -> None:
         """Sets the member's fixed share aside, until it reports again."""
-        self._accounts[node_id].is_silent = True
+        self._members[node_id].is_silent = True
         self._unknown.discard(node_id)
         self._allot(now)
 
     def is_silent(self, node_id: str) -> bool:
-        return self._accounts[node_id].is_silent
+        return self._members[node_id].is_silent
 
     def loan(self, node_id: str) -> Loan:
         """Returns what to tell the member now."""
-        to = self._accounts[node_id]
+        to = self._members[node_id]
         to.told = Loan(
             to.told.number + 1, to.lent, to.has_block, to.is_full, self._fair_share, to.counted_elsewhere
         )
@@ -177,7 +177,7 @@ class Ledger:
         """Returns the members that are due a `loan`, to which they respond with a report; no silent ones."""
         return [
             node_id
-            for node_id, each in self._accounts.items()
+            for node_id, each in self._members.items()
             if not each.is_silent
             and (
                 each.unconfirmed_loan
@@ -191,11 +191,11 @@ class Ledger:
         """Gives the free permits to the members that want them, and returns how many are left."""
         if self._unknown:
             return 0
-        accounts = [each for each in self._accounts.values() if not each.is_silent]
-        set_aside = sum([each.fixed_share for each in self._accounts.values() if each.is_silent])
+        members = [each for each in self._members.values() if not each.is_silent]
+        set_aside = sum([each.fixed_share for each in self._members.values() if each.is_silent])
         total = max(1, ceil(self._limit - set_aside - 1e-6))
-        free = total - sum([each.held() for each in accounts])
-        waiting = [each for each in accounts if each.wanted() > each.held()]
+        free = total - sum([each.held() for each in members])
+        waiting = [each for each in members if each.wanted() > each.held()]
         while free > 0 and waiting:
             first = min(waiting, key=_turn)
             count = min(free, first.wanted() - first.held()) if len(waiting) == 1 else 1
@@ -203,27 +203,27 @@ class Ledger:
             first.lent, first.served, free = first.lent + count, self._served, free - count
             if first.wanted() <= first.held():
                 waiting.remove(first)
-        self._fair_share = total // max(1, len([each for each in accounts if each.wanted()]))
+        self._fair_share = total // max(1, len([each for each in members if each.wanted()]))
         if waiting or free < 0:
             self._short_until = now + SHORTAGE_SECONDS
-            _recall(accounts)
-        is_full = not any(each.is_undecided() for each in accounts)
-        for each in accounts:
+            _recall(members)
+        is_full = not any(each.is_undecided() for each in members)
+        for each in members:
             each.is_full = (is_full or each.is_full) and each.wanted() > each.held()
         return free
 
 
-def _recall(accounts: list[_Account]) -> None:
+def _recall(members: list[_MemberPermits]) -> None:
     """Recalls all blocks, and all permits but one of each query that loads keys of several primaries."""
-    counted_at: dict[int, _Account] = {}
-    for each in accounts:
+    counted_at: dict[int, _MemberPermits] = {}
+    for each in members:
         if each.has_block and each.held():
             each.ask_again()
         each.has_block = False
         for query in each.report.demand.queries:
             if query not in each.counted_elsewhere:
                 counted_at.setdefault(query, each)
-    for each in accounts if counted_at else []:
+    for each in members if counted_at else []:
         queries = each.report.demand.queries + each.report.demand.waiting_queries
         found = [query for query in queries if counted_at.get(query, each) is not each]
         if new := [query for query in found if query not in each.counted_elsewhere]:

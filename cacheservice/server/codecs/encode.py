@@ -166,7 +166,7 @@ def load_failure(failure: LoadFailure) -> driver_pb2.LoadFailure:
         error=failure.error,
         retry_after_ms=failure.retry_after_ms,
         may_wait=failure.may_wait,
-        queue_stands=failure.queue_stands,
+        queue_stands=failure.is_backed_up,  # The field's name means that the queue is backed up.
         error_kind=0 if failure.error_kind is ErrorKind.OUTAGE else int(failure.error_kind),  # type: ignore[arg-type]
     )
 

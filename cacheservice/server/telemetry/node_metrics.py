@@ -365,13 +365,13 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.load.running",
             "{load}",
-            "Loads that hold a place at their origin.",
+            "Loads that hold a permit of their origin.",
             by("cacheservice.origin", {origin.name: origin.running for origin in loads.origins}),
         )
         series.gauge(
             "cacheservice.load.at_limit",
             "{origin}",
-            "Origins whose queue for max_concurrent_loads has stood within the last minute.",
+            "Origins whose queue for max_concurrent_loads has been backed up within the last minute.",
             sum(origin.is_at_limit for origin in loads.origins),
         )
         series.gauge(

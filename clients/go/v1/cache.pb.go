@@ -699,7 +699,7 @@ type SetRequest struct {
 	// hold the entry. 0 or 1: the primary alone suffices. At most the replication factor. An entry
 	// whose Set failed this way may have been stored all the same.
 	MinReplicas uint32 `protobuf:"varint,11,opt,name=min_replicas,json=minReplicas,proto3" json:"min_replicas,omitempty"`
-	// How long after ttl_seconds the entry is kept as a fallback: reads return MISS, but STALE after a failed load. No
+	// How long after ttl_seconds the entry is kept as a fallback: reads return MISS, but STALE during an outage. No
 	// effect if stale_seconds is longer. 0 means not at all, unless the value has a lease_token, and the settings of a
 	// namespace that evicts give a default.
 	StaleIfErrorSeconds float64 `protobuf:"fixed64,12,opt,name=stale_if_error_seconds,json=staleIfErrorSeconds,proto3" json:"stale_if_error_seconds,omitempty"`

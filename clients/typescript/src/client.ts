@@ -124,7 +124,7 @@ export class Cache<T = unknown> {
    * call has `staleIfErrorMs`. The client's option `isOutage` overrides this.
    *
    * Rejects with its own loader's error, with a LoadFailedError after two slow failures of others, or after `waitMs`
-   * with a DeadlineExceededError, or an OriginBusyError if its load is held back.
+   * with a DeadlineExceededError, or an OriginBusyError if its load is queued.
    * A value that cannot be cached is returned, and reported to `onError`.
    */
   getOrLoad<V extends T = T>(
@@ -149,7 +149,7 @@ export class Cache<T = unknown> {
         absentTtlSeconds: check.seconds("absentTtlMs", options.absentTtlMs),
         loadTimeoutMs: check.duration("loadTimeoutMs", options.loadTimeoutMs ?? 5 * MINUTE_MS, 1, DAY_MS),
         waitMs: check.duration("waitMs", options.waitMs ?? MINUTE_MS, 0, DAY_MS),
-        heldBackMs: options.waitMs ?? OVERDUE_MS,
+        queuedMs: options.waitMs ?? OVERDUE_MS,
         inLoader: isInLoader(),
         began: performance.now(),
         background: check.flag("background", options.background),

@@ -42,8 +42,8 @@ const REPEAT_PAUSES_MS = [100, 500, 2000, 5000];
 /** Of loaded values whose Set is being repeated. Further ones are dropped. */
 const MAX_UNSTORED_BYTES = 64 << 20;
 const MAX_ERROR_BYTES = 1024;
-/** The result of a caller that has got no place in an outage. */
-const HELD_BACK = Symbol();
+/** The result of a caller that has got no permit in an outage. */
+const QUEUED = Symbol();
 
 /**
  * Loads a value from its origin; null or undefined means that there is none.
@@ -80,8 +80,8 @@ export interface Job<T> {
   absentTtlSeconds: number;
   loadTimeoutMs: number;
   waitMs: number;
-  /** How long it waits if its load is held back. */
-  heldBackMs: number;
+  /** How long it waits if its load is queued. */
+  queuedMs: number;
   background: boolean;
   inLoader: boolean;
   /** Whether it is in a loader, but no load around it has a permit at its origin. */
@@ -93,16 +93,16 @@ export interface Job<T> {
   /** How long its loader has waited for other loads, and until when. */
   waited?: { ms: number; until: number };
   /** Why nobody may load the key yet, if that is so. */
-  heldBack?: driver.LoadFailure;
-  /** Set if its load has one of the client's places in an outage. */
-  freePlace?: () => void;
+  queued?: driver.LoadFailure;
+  /** Set if its load has one of the client's permits in an outage. */
+  freePermit?: () => void;
   /** Aborts when nobody wants its load any more. */
   unwanted?: AbortSignal;
   /** Notes that its loader heeds a signal. Only then may the caller's abort have cut its result short. */
   heed?: () => void;
-  /** Set while its loader runs, even after it was told to stop. Resolves when its place may be freed. */
+  /** Set while its loader runs, even after it was told to stop. Resolves when its permit may be freed. */
   loading?: Promise<void>;
-  /** The jobs whose loaders are running within its own, and so in its place. */
+  /** The jobs whose loaders are running within its own, and so under its permit. */
   nested?: Set<Job<unknown>>;
   /** The loader's result, from before it is stored. */
   loaded?: Loaded;
@@ -203,7 +203,7 @@ export class Loads {
       for (let round = 1, askedAt = job.began; ; round++, askedAt = performance.now()) {
         if (job.inLoader) this.#planWait(job);
         const result = await this.#try(job);
-        if (result !== HELD_BACK) return result;
+        if (result !== QUEUED) return result;
         if (isRefused(job, askedAt)) return await this.#stopWaiting(job);
         const pauseMs = Math.max(0, Math.min(backoff(round, MAX_POLL_MS), waitLeft(job)));
         await asWait(abortable(sleep(pauseMs, this.closed), job.scope.signal));
@@ -222,12 +222,12 @@ export class Loads {
     job.isImpatient = !(job.needsPermit && own?.maxConcurrentLoads); // Or else it would pass the limit.
   }
 
-  async #try<T>(job: Job<T>): Promise<T | undefined | typeof HELD_BACK> {
+  async #try<T>(job: Job<T>): Promise<T | undefined | typeof QUEUED> {
     const { key, values } = job;
     let hasRemoved = false;
     let read = await this.#read(job); // Undefined while the cache cannot be used.
     for (let round = 0, askedAt = job.began; read; round++) {
-      job.heldBack = mustWait(read) ? read.failure : undefined;
+      job.queued = mustWait(read) ? read.failure : undefined;
       const lease = claim(read);
       const value = values.tryDecode(read.data);
       if (read.found && (value !== undefined || !read.data)) {
@@ -341,9 +341,9 @@ export class Loads {
   }
 
   /** Applies the nodes' rules to the callers in this process. Outside an outage, they have waited for a load already. */
-  async #withoutLease<T>(job: Job<T>, isInOutage: boolean): Promise<T | undefined | typeof HELD_BACK> {
+  async #withoutLease<T>(job: Job<T>, isInOutage: boolean): Promise<T | undefined | typeof QUEUED> {
     const joined = new Set<Flight>();
-    job.heldBack = undefined;
+    job.queued = undefined;
     try {
       return await this.#shareLoads(job, isInOutage, (flight) => {
         if (!joined.has(flight)) flight.callers++;
@@ -363,12 +363,12 @@ export class Loads {
     job: Job<T>,
     isInOutage: boolean,
     join: (flight: Flight) => Flight,
-  ): Promise<T | undefined | typeof HELD_BACK> {
-    const admit = () => !isInOutage || (job.inLoader && !job.needsPermit) || this.#takePlace(job);
+  ): Promise<T | undefined | typeof QUEUED> {
+    const admit = () => !isInOutage || (job.inLoader && !job.needsPermit) || this.#takePermit(job);
     for (let awaited = isInOutage ? 0 : 1, slowFailures = 0; awaited < 2;) {
       const [flight, now] = [this.#latest.get(job.key), performance.now()];
       if (!flight || (flight.began <= job.began && (flight.hasLease || !isInOutage))) {
-        return admit() ? this.#lead(job, undefined, join(this.#addFlight(job.key, false))) : HELD_BACK;
+        return admit() ? this.#lead(job, undefined, join(this.#addFlight(job.key, false))) : QUEUED;
       }
       join(flight);
       const isOverdue = now >= flight.overdueAt;
@@ -376,7 +376,7 @@ export class Loads {
         flight.overdueAt = now + OVERDUE_MS * 2 ** ++flight.extraLoads;
         return this.#lead(job, undefined, flight);
       }
-      job.heldBack = undefined; // It waits for its own key's load.
+      job.queued = undefined; // It waits for its own key's load.
       if (waitLeft(job) <= 0) return this.#stopWaiting(job);
       const outcome = await asWait(waitFor(job, flight.ended, isOverdue ? MAX_POLL_MS : flight.overdueAt - now));
       if (!outcome || outcome.isAbandoned) continue;
@@ -389,18 +389,18 @@ export class Loads {
       }
       awaited++;
     }
-    return admit() ? this.#lead(job) : HELD_BACK;
+    return admit() ? this.#lead(job) : QUEUED;
   }
 
-  #takePlace(job: Job<unknown>): boolean {
-    const place = this.#origins.admit(job.key, this.router.cluster.topology);
-    if (typeof place === "string") job.heldBack = driver.LoadFailure.create({ error: place, mayWait: true });
-    else job.freePlace = place;
-    return !job.heldBack;
+  #takePermit(job: Job<unknown>): boolean {
+    const permit = this.#origins.admit(job.key, this.router.cluster.topology);
+    if (typeof permit === "string") job.queued = driver.LoadFailure.create({ error: permit, mayWait: true });
+    else job.freePermit = permit;
+    return !job.queued;
   }
 
   #stopWaiting<T>(job: Job<T>): Promise<T | undefined> {
-    if (job.heldBack) throw loadFailed(job.heldBack);
+    if (job.queued) throw loadFailed(job.queued);
     if (!job.isImpatient || job.waitMs < MAX_NESTED_WAIT_MS) {
       throw new DeadlineExceededError(`no value was loaded within waitMs, ${job.waitMs}`);
     }
@@ -554,7 +554,7 @@ export class Loads {
       if (!hasReturned || signal.aborted) for (const each of job.nested ?? []) await each.loading;
       for (const each of outer) each.nested!.delete(job);
       job.loading = undefined;
-      job.freePlace?.();
+      job.freePermit?.();
     };
     let result;
     try {
@@ -648,7 +648,7 @@ export class Loads {
     return isAbandoned && kind !== pb.ErrorKind.ANSWER ? undefined : { error, kind };
   }
 
-  /** Releases a lease. If its loader is still running, it does so again later, which frees its place on the node. */
+  /** Releases a lease. If its loader is still running, it does so again later, which frees its permit on the node. */
   async #sendRelease(
     { key, loading, waited }: Job<unknown>,
     lease: Lease,
@@ -716,18 +716,18 @@ function waitFor<T>(job: Job<unknown>, promise: Promise<T>, maxMs = Infinity): P
   return abortable(within(promise, Math.min(maxMs, waitLeft(job))), job.scope.signal);
 }
 
-/** Whether it was held back although it asked after its time. By then, a load that hung before has lost its place. */
-function isRefused({ heldBack, began, heldBackMs, inLoader }: Job<unknown>, askedAt: number): boolean {
-  return heldBack !== undefined && askedAt >= began + Math.min(heldBackMs, inLoader ? MAX_NESTED_WAIT_MS : Infinity);
+/** Whether it was queued although it asked after its time. By then, a load that hung before has lost its permit. */
+function isRefused({ queued, began, queuedMs, inLoader }: Job<unknown>, askedAt: number): boolean {
+  return queued !== undefined && askedAt >= began + Math.min(queuedMs, inLoader ? MAX_NESTED_WAIT_MS : Infinity);
 }
 
 /**
- * Returns a copy of a signal's standard reason that says why the caller was held back. Other calls may share the
+ * Returns a copy of a signal's standard reason that says why the caller was queued. Other calls may share the
  * reason itself. One that the application has chosen stays as it is, because it may be compared.
  */
 function explained(job: Job<unknown>, cause: unknown): unknown {
-  if (!job.heldBack || !(cause instanceof DOMException)) return cause;
-  const message = `${cause.message} (the key's load was held back: ${job.heldBack.error})`;
+  if (!job.queued || !(cause instanceof DOMException)) return cause;
+  const message = `${cause.message} (the key's load was queued: ${job.queued.error})`;
   return Object.assign(new DOMException(message, cause.name), { cause });
 }
 

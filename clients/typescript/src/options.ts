@@ -97,7 +97,7 @@ export interface LoadOptions extends WriteOptions {
   absentTtlMs?: number;
   /** The time after which this caller's loader counts as failed: 1 ms to a day, by default five minutes. */
   loadTimeoutMs?: number;
-  /** How long to wait for other callers' loads: up to a day. By default a minute, or 10 s if the load is held back. */
+  /** How long to wait for other callers' loads: up to a day. By default a minute, or 10 s if the load is queued. */
   waitMs?: number;
   /**
    * Lets the loader outlive this call. No caller then waits for a refresh, and a load goes on if `signal` aborts,

@@ -13,13 +13,13 @@ const MAX_REST_MS = 10_000;
 const AT_LIMIT = "too many other values are being loaded from its origin (max_concurrent_loads)";
 
 /** A load that has been admitted. */
-export interface Place {
+export interface Permit {
   began: number;
 }
 
-/** One client's places at an origin. */
+/** One client's permits at an origin. */
 export class Origin {
-  readonly #places = new Set<Place>();
+  readonly #permits = new Set<Permit>();
   #share = Infinity;
   #restsUntil = -Infinity;
 
@@ -34,24 +34,24 @@ export class Origin {
     return this.#share;
   }
 
-  /** Returns a place for a load, unless it is held back. */
-  begin(now: number): Place | undefined {
-    for (const place of this.#places) {
-      if (now < place.began + OVERDUE_MS) break;
-      this.free(place, now);
+  /** Returns a permit for a load, unless it is queued. */
+  begin(now: number): Permit | undefined {
+    for (const permit of this.#permits) {
+      if (now < permit.began + OVERDUE_MS) break;
+      this.free(permit, now);
     }
-    if (this.#places.size >= this.#share || now < this.#restsUntil) return undefined;
-    const place = { began: now };
-    this.#places.add(place);
-    return place;
+    if (this.#permits.size >= this.#share || now < this.#restsUntil) return undefined;
+    const permit = { began: now };
+    this.#permits.add(permit);
+    return permit;
   }
 
   /** Ends a load, unless it has lost its permit already. */
-  free(place: Place, now: number): void {
-    if (!this.#places.delete(place) || this.#share >= 1) return;
-    const ended = Math.min(now, place.began + OVERDUE_MS);
-    const paidUntil = Math.max(this.#restsUntil, place.began - BURST_MS / this.#share);
-    this.#restsUntil = Math.min(paidUntil + (ended - place.began) / this.#share, ended + MAX_REST_MS);
+  free(permit: Permit, now: number): void {
+    if (!this.#permits.delete(permit) || this.#share >= 1) return;
+    const ended = Math.min(now, permit.began + OVERDUE_MS);
+    const paidUntil = Math.max(this.#restsUntil, permit.began - BURST_MS / this.#share);
+    this.#restsUntil = Math.min(paidUntil + (ended - permit.began) / this.#share, ended + MAX_REST_MS);
   }
 }
 
@@ -61,18 +61,18 @@ export function originOf(key: string, topology: Topology | undefined): OriginSet
   return topology?.origins.find((each) => each.namespaces.includes(namespace)) ?? topology?.origins[0];
 }
 
-/** A client's places for its loads while no node responds. */
+/** A client's permits for its loads while no node responds. */
 export class OutageOrigins {
   readonly #byName = new Map<string, Origin>();
 
-  /** Gives the key's load a permit by the last topology. Returns a function that frees it, or why it is held back. */
+  /** Gives the key's load a permit by the last topology. Returns a function that frees it, or why it is queued. */
   admit(key: string, topology: Topology | undefined): (() => void) | string {
     const settings = originOf(key, topology);
     if (!topology || !settings?.maxConcurrentLoads) return () => {};
     const origin = this.#byName.get(settings.name) ?? new Origin();
     this.#byName.set(settings.name, origin);
     origin.configure(settings.maxConcurrentLoads, topology.loadingClients);
-    const place = origin.begin(performance.now());
-    return place ? () => origin.free(place, performance.now()) : `the cache does not respond, and ${AT_LIMIT}`;
+    const permit = origin.begin(performance.now());
+    return permit ? () => origin.free(permit, performance.now()) : `the cache does not respond, and ${AT_LIMIT}`;
   }
 }

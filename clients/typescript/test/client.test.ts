@@ -349,7 +349,7 @@ test("in an outage, an overdue load lets one more begin, and the first value win
   expect(await Promise.all(calls)).toEqual([0, 1, 0]);
 });
 
-test("a caller that is held back gives up after ten seconds, unless it has asked to wait", async () => {
+test("a caller that is queued gives up after ten seconds, unless it has asked to wait", async () => {
   const [cache, advance] = await inOutage();
   const limited = Topology.create({ origins: [{ maxConcurrentLoads: 1 }], loadingClients: 100 });
   const topology = vi.spyOn(Cluster.prototype, "topology", "get").mockReturnValue(limited);
@@ -362,7 +362,7 @@ test("a caller that is held back gives up after ten seconds, unless it has asked
   expect(await patient).toBe(2);
 });
 
-async function withOnePlace(): Promise<Client> {
+async function withOnePermit(): Promise<Client> {
   const [cache] = await inOutage();
   const limited = Topology.create({ origins: [{ maxConcurrentLoads: 1 }] });
   const topology = vi.spyOn(Cluster.prototype, "topology", "get").mockReturnValue(limited);
@@ -370,8 +370,8 @@ async function withOnePlace(): Promise<Client> {
   return cache;
 }
 
-test("a nested query that outlasts its aborted call keeps the outer loader's place", async () => {
-  const [cache, controller] = [await withOnePlace(), new AbortController()];
+test("a nested query that outlasts its aborted call keeps the outer loader's permit", async () => {
+  const [cache, controller] = [await withOnePermit(), new AbortController()];
   const finish = await new Promise<(value: number) => void>((started) => {
     const outer = (signal: AbortSignal) => cache.getOrLoad("inner", () => new Promise(started), { signal });
     cache.getOrLoad("outer", outer, { signal: controller.signal }).catch(() => {});
@@ -383,8 +383,8 @@ test("a nested query that outlasts its aborted call keeps the outer loader's pla
   expect(await cache.getOrLoad(key, () => 2)).toBe(2);
 });
 
-test("a loader that was told to stop does not queue behind its own place", async () => {
-  const [cache, controller] = [await withOnePlace(), new AbortController()];
+test("a loader that was told to stop does not queue behind its own permit", async () => {
+  const [cache, controller] = [await withOnePermit(), new AbortController()];
   const nested = new Promise((resolve, reject) => {
     const outer = async () => {
       controller.abort();

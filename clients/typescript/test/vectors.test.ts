@@ -1,7 +1,7 @@
 import { readFileSync } from "node:fs";
 import { beforeAll, expect, test } from "vitest";
 import { MemberPhase, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
-import { Origin, type Place } from "../src/origin.js";
+import { Origin, type Permit } from "../src/origin.js";
 import { position, prepareHash, Ring, STEP_TOKENS } from "../src/ring.js";
 import { compress, decompress, json } from "../src/values.js";
 
@@ -61,16 +61,16 @@ test.each(values.json)("JSON: $stored", ({ value, stored }) => {
 });
 
 test.each(read("origin").stories)("origin: $name", ({ steps, ...story }) => {
-  const [origin, places] = [new Origin(), new Map<number, Place>()];
+  const [origin, permits] = [new Origin(), new Map<number, Permit>()];
   origin.configure(story.max_concurrent_loads, story.loading_clients);
   for (const step of steps) {
-    const [now, before] = [step.at * 1000, places.size];
+    const [now, before] = [step.at * 1000, permits.size];
     for (let load = step.first; load <= step.last; load++) {
-      const place = step.do === "begin" && origin.begin(now);
-      if (place) places.set(load, place);
-      else if (places.has(load)) origin.free(places.get(load)!, now);
+      const permit = step.do === "begin" && origin.begin(now);
+      if (permit) permits.set(load, permit);
+      else if (permits.has(load)) origin.free(permits.get(load)!, now);
     }
-    expect(places.size - before).toBe(step.admitted);
+    expect(permits.size - before).toBe(step.admitted);
     expect(origin.share).toBeCloseTo(step.limit ?? Infinity, 6);
   }
 });

@@ -1,4 +1,4 @@
-"""What the adapters do while their origin has no free place."""
+"""What the adapters do while their origin has no free permit."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.waiting import until
 
 @pytest.fixture(scope="module")
 def cache(node: str) -> Iterator[CacheServiceCache]:
-    """A cache whose only place is taken, and whose callers do not wait."""
+    """A cache whose only permit is taken, and whose callers do not wait."""
     cache, began, may_end = cache_at(node, namespace="single", wait=0), Event(), Event()
 
     def load() -> None:
@@ -51,11 +51,11 @@ def test_django_answers_with_503(cache: CacheServiceCache) -> None:
     assert middleware.process_exception(HttpRequest(), KeyError()) is None
 
 
-def test_a_constant_default_needs_no_place(cache: CacheServiceCache) -> None:
+def test_a_constant_default_needs_no_permit(cache: CacheServiceCache) -> None:
     assert (cache.get_or_set("visits", 0), cache.get("visits")) == (0, 0)
 
 
-def test_the_key_of_a_failed_write_needs_a_place_too(
+def test_the_key_of_a_failed_write_needs_a_permit_too(
     cache: CacheServiceCache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failed_writes, "RETRY_SECONDS", 3_600)
@@ -85,7 +85,7 @@ async def test_fastapi_answers_with_503(node: str, cache: CacheServiceCache, pat
     assert (response.status_code, response.headers["retry-after"]) == (503, "1")
 
 
-async def test_a_route_whose_response_cannot_be_cached_needs_a_place_too(node: str) -> None:
+async def test_a_route_whose_response_cannot_be_cached_needs_a_permit_too(node: str) -> None:
     app, responses = FastAPI(), ResponseCache(node, namespace="passing", wait=0, timeout=10)
     app.add_middleware(responses.middleware)
     began, may_end = asyncio.Event(), asyncio.Event()

@@ -347,23 +347,23 @@ type LeaseOptions struct {
 	// True: the caller verifies hits. In a namespace with the setting verify, a HIT or ABSENT may then come with a lease
 	// and `verify`.
 	Verifies bool `protobuf:"varint,4,opt,name=verifies,proto3" json:"verifies,omitempty"`
-	// True: the lease serves as a mutex. However long it is renewed, no other caller gets one. It needs no place.
+	// True: the lease serves as a mutex. However long it is renewed, no other caller gets one. It needs no permit.
 	Exclusive bool `protobuf:"varint,5,opt,name=exclusive,proto3" json:"exclusive,omitempty"`
 	// Not 0: one query will load the keys of the reads with this id, so the limits on loads count them
 	// as one load. Draw it at random for each query. BatchGet draws one if it is 0.
 	QueryId uint32 `protobuf:"fixed32,6,opt,name=query_id,json=queryId,proto3" json:"query_id,omitempty"`
 	// True: the caller holds the lease of another key in this namespace, and will load both in one query. That load has
-	// been counted, so this key is not held back.
+	// been counted, so this key is not queued.
 	JoinsQuery bool `protobuf:"varint,7,opt,name=joins_query,json=joinsQuery,proto3" json:"joins_query,omitempty"`
 	// True: the load needs no permit under max_concurrent_loads, because it is part of one that has a permit.
 	Unbraked bool `protobuf:"varint,8,opt,name=unbraked,proto3" json:"unbraked,omitempty"`
 	// True: the caller has a copy, and has drawn its early refresh; see GetResponse.refresh_ms. The node does not draw again.
 	RefreshDue bool `protobuf:"varint,9,opt,name=refresh_due,json=refreshDue,proto3" json:"refresh_due,omitempty"`
 	// True: the caller will store the value without the token, as a Redis client does. Any write of the key then frees
-	// the load's place.
+	// the load's permit.
 	Tokenless bool `protobuf:"varint,10,opt,name=tokenless,proto3" json:"tokenless,omitempty"`
-	// True: the caller will load after any miss. Under max_concurrent_loads it then gets a lease and a place beside
-	// another load of the key, or is held back.
+	// True: the caller will load after any miss. Under max_concurrent_loads it then gets a lease and a permit beside
+	// another load of the key, or is queued.
 	CannotWait bool `protobuf:"varint,11,opt,name=cannot_wait,json=cannotWait,proto3" json:"cannot_wait,omitempty"`
 	// True: the load needs a permit although the read has in_loader, because no enclosing load has the same origin.
 	NeedsPermit bool `protobuf:"varint,12,opt,name=needs_permit,json=needsPermit,proto3" json:"needs_permit,omitempty"`
@@ -501,12 +501,13 @@ type LoadFailure struct {
 	Error string `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
 	// Milliseconds until the next caller is given the lease; 0 when that may be at once.
 	RetryAfterMs uint32 `protobuf:"varint,2,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// True: the load is held back by max_concurrent_loads or max_loads_per_second, and `error` says by which.
+	// True: the load is queued by max_concurrent_loads or max_loads_per_second, and `error` says by which.
 	// Waiting callers get leases in turn. retry_after_ms is the time after which to ask again.
 	MayWait bool `protobuf:"varint,3,opt,name=may_wait,json=mayWait,proto3" json:"may_wait,omitempty"`
-	// True: the queue for a place is long and has lasted. A caller that holds a thread should fail instead of joining it.
+	// True: the queue for a permit is backed up: it is long and has lasted. A caller that holds a thread should fail
+	// instead of joining it.
 	QueueStands bool `protobuf:"varint,4,opt,name=queue_stands,json=queueStands,proto3" json:"queue_stands,omitempty"`
-	// OTHER: `error` was released as that kind. Unspecified: an outage, which includes every load that is held back.
+	// OTHER: `error` was released as that kind. Unspecified: an outage, which includes every load that is queued.
 	ErrorKind     v1.ErrorKind `protobuf:"varint,5,opt,name=error_kind,json=errorKind,proto3,enum=cacheservice.v1.ErrorKind" json:"error_kind,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -707,7 +708,7 @@ type GetResponse struct {
 	// Only for reads with a ticket.
 	AwaitedLoad AwaitedLoad `protobuf:"varint,105,opt,name=awaited_load,json=awaitedLoad,proto3,enum=cacheservice.driver.v1.AwaitedLoad" json:"awaited_load,omitempty"`
 	// Only for reads that requested the lease. Set while the key's loads are paused; see ReleaseLeaseRequest.error. Also
-	// set when the load is held back (may_wait); on a MISS, the caller then waits as for another caller's load.
+	// set when the load is queued (may_wait); on a MISS, the caller then waits as for another caller's load.
 	LoadFailure *LoadFailure `protobuf:"bytes,106,opt,name=load_failure,json=loadFailure,proto3" json:"load_failure,omitempty"`
 	// Not 0: the value's compressed size in the serving node's memory, in bytes. Always 0 for a caller that may not
 	// read all keys.
@@ -1246,7 +1247,7 @@ type ReleaseLeaseRequest struct {
 	TooLarge bool `protobuf:"varint,101,opt,name=too_large,json=tooLarge,proto3" json:"too_large,omitempty"`
 	// Milliseconds for which the loader has waited for other loads. They do not make a failure or a cancellation slow.
 	WaitedMs uint32 `protobuf:"varint,102,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
-	// True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its place at
+	// True: the loader was told to stop, but has not returned yet. The lease ends, and the load keeps its permit at
 	// its origin. Release it again, without this field, when the loader has returned.
 	StillLoading bool `protobuf:"varint,103,opt,name=still_loading,json=stillLoading,proto3" json:"still_loading,omitempty"`
 	// With still_loading: as in HeldLease. The caller goes on renewing the lease, which then keeps only the permit.
@@ -1723,7 +1724,7 @@ type BatchGetRequest struct {
 	ReadPreference v1.ReadPreference      `protobuf:"varint,2,opt,name=read_preference,json=readPreference,proto3,enum=cacheservice.v1.ReadPreference" json:"read_preference,omitempty"`
 	InLoader       bool                   `protobuf:"varint,3,opt,name=in_loader,json=inLoader,proto3" json:"in_loader,omitempty"`
 	// As in GetRequest, for all keys; the response waits for the last of them. Load the leased keys in one query: the
-	// missing keys of a namespace count as one load, and are held back all together or not at all.
+	// missing keys of a namespace count as one load, and are queued all together or not at all.
 	Lease *LeaseOptions `protobuf:"bytes,100,opt,name=lease,proto3,oneof" json:"lease,omitempty"`
 	// As `ticket` in GetRequest: none, or one for each key.
 	Tickets       []uint64 `protobuf:"fixed64,101,rep,packed,name=tickets,proto3" json:"tickets,omitempty"`

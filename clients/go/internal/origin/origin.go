@@ -19,16 +19,16 @@ const (
 	maxRest = 10 * time.Second
 )
 
-// Unlimited is the limit that holds nobody back.
+// Unlimited is the limit that queues nobody.
 var Unlimited = math.Inf(1)
 
-// Place is a load that has been admitted.
-type Place struct{ began time.Time }
+// Permit is a load that has been admitted.
+type Permit struct{ began time.Time }
 
-// Origin has one client's places. Call Configure first. It is not safe for concurrent use.
+// Origin has one client's permits. Call Configure first. It is not safe for concurrent use.
 type Origin struct {
-	share      float64  // Below 1, it is one place for that part of the time.
-	places     []*Place // The oldest first.
+	share      float64   // Below 1, it is one permit for that part of the time.
+	permits    []*Permit // The oldest first.
 	restsUntil time.Time
 }
 
@@ -45,28 +45,28 @@ func (o *Origin) Configure(limit, clients uint32) {
 // Limit returns what the running loads must be below for another to begin.
 func (o *Origin) Limit() float64 { return o.share }
 
-// Begin returns a place for a load, or nil if it is held back.
-func (o *Origin) Begin(now time.Time) *Place {
-	for len(o.places) > 0 && now.Sub(o.places[0].began) >= OverdueAfter {
-		o.Free(o.places[0], now)
+// Begin returns a permit for a load, or nil if it is queued.
+func (o *Origin) Begin(now time.Time) *Permit {
+	for len(o.permits) > 0 && now.Sub(o.permits[0].began) >= OverdueAfter {
+		o.Free(o.permits[0], now)
 	}
-	if float64(len(o.places)) >= o.share || now.Before(o.restsUntil) {
+	if float64(len(o.permits)) >= o.share || now.Before(o.restsUntil) {
 		return nil
 	}
-	place := &Place{now}
-	o.places = append(o.places, place)
-	return place
+	permit := &Permit{now}
+	o.permits = append(o.permits, permit)
+	return permit
 }
 
 // Free ends a load, unless it has lost its permit already.
-func (o *Origin) Free(place *Place, now time.Time) {
-	i := slices.Index(o.places, place)
+func (o *Origin) Free(permit *Permit, now time.Time) {
+	i := slices.Index(o.permits, permit)
 	if i < 0 {
 		return
 	}
-	if o.places = slices.Delete(o.places, i, i+1); o.share < 1 {
-		took := float64(min(now.Sub(place.began), OverdueAfter))
-		paid := max(float64(o.restsUntil.Sub(place.began)), -float64(burst)/o.share)
-		o.restsUntil = place.began.Add(time.Duration(min(paid+took/o.share, took+float64(maxRest))))
+	if o.permits = slices.Delete(o.permits, i, i+1); o.share < 1 {
+		took := float64(min(now.Sub(permit.began), OverdueAfter))
+		paid := max(float64(o.restsUntil.Sub(permit.began)), -float64(burst)/o.share)
+		o.restsUntil = permit.began.Add(time.Duration(min(paid+took/o.share, took+float64(maxRest))))
 	}
 }

@@ -79,7 +79,7 @@ async def test_callers_of_the_same_keys_do_not_wait_for_each_other(address: str,
 @pytest.fixture(autouse=True)
 def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waits, "POLL_SECONDS", 0.2)
-    monkeypatch.setattr(waits, "HELD_BACK_SECONDS", 60)
+    monkeypatch.setattr(waits, "QUEUED_SECONDS", 60)
     monkeypatch.setattr(waits, "NESTED_WAIT_SECONDS", 60)
 
 
@@ -88,7 +88,7 @@ def _are_impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_caller_that_gets_no_turn_does_not_load(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, wait: float | None
 ) -> None:
-    monkeypatch.setattr(waits, "HELD_BACK_SECONDS", 0.5)
+    monkeypatch.setattr(waits, "QUEUED_SECONDS", 0.5)
     origin = Origin(**{"one:first": b"v", "one:second": b"v"})
     cache, other = await connect(address), await connect(address)
     assert await cache.get_or_load("one:first", origin.load) == b"v"
@@ -103,7 +103,7 @@ async def test_a_caller_that_gets_no_turn_does_not_load(
 async def test_a_loader_that_gets_no_turn_does_not_load_either(
     address: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waits, "HELD_BACK_SECONDS", 0.5)
+    monkeypatch.setattr(waits, "QUEUED_SECONDS", 0.5)
     monkeypatch.setattr(waits, "NESTED_WAIT_SECONDS", 0.5)
     origin = Origin(**{"one:first": b"v", "one:second": b"v"})
     cache = await connect(address)

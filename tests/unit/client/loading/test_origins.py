@@ -44,7 +44,7 @@ def client_time(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> Ste
 
 @pytest.fixture
 async def cut_off(connect: Connect, client_time: SteadyTime) -> Client:  # noqa: ARG001
-    """A client that reaches no node, and has one place."""
+    """A client that reaches no node, and has one permit."""
     return await after_nodes_have_gone(connect, "direct", max_concurrent_loads=1)
 
 
@@ -63,7 +63,7 @@ async def with_settings(connect: Connect, stack: AsyncExitStack, **settings: Any
     return cache
 
 
-async def test_a_nested_load_that_is_not_marked_gets_the_overdue_place(
+async def test_a_nested_load_that_is_not_marked_gets_the_overdue_permit(
     connect: Connect, stack: AsyncExitStack, steady_time: SteadyTime
 ) -> None:
     cache, origin = (
@@ -84,7 +84,7 @@ async def test_a_nested_load_that_is_not_marked_gets_the_overdue_place(
     assert await cache.get_or_load("post:outer", outer) == b"v"
 
 
-async def test_a_batch_takes_one_place_in_an_outage(cut_off: Client) -> None:
+async def test_a_batch_takes_one_permit_in_an_outage(cut_off: Client) -> None:
     origin = Origin()
     origin.may_go_on.clear()
     first = asyncio.create_task(cut_off.get_or_load_many(PAGE[:10], origin.load_many))
@@ -174,12 +174,12 @@ async def test_a_batch_across_namespaces_is_one_load(
     await cache.get_or_load("connects", Origin().load)
     await until(lambda: ClientHost(cache).known_topology().origins)
     stub = cache_stub(await channel_to(stack, cluster.servers["n1"]))
-    await stub.Get(driver_pb2.GetRequest(key="takes one node's place", lease=driver_pb2.LeaseOptions()))
+    await stub.Get(driver_pb2.GetRequest(key="takes one node's permit", lease=driver_pb2.LeaseOptions()))
     await cache.get_or_load_many([f"kind{number}:a" for number in range(30)], origin.load_many, wait=0)
     assert list(map(len, origin.calls)) == [30]
 
 
-async def test_a_writer_takes_no_place(connect: Connect, stack: AsyncExitStack) -> None:
+async def test_a_writer_takes_no_permit(connect: Connect, stack: AsyncExitStack) -> None:
     cluster = await stack.enter_async_context(LocalCluster(1, max_concurrent_loads=1))
     cache, origin = await connect(cluster.addresses), Origin()
 
@@ -192,7 +192,7 @@ async def test_a_writer_takes_no_place(connect: Connect, stack: AsyncExitStack) 
 
 @pytest.mark.parametrize("in_outage", [False, True])
 @pytest.mark.parametrize("ending", ["cancelled", "swallowed", "timed out"])
-async def test_a_query_in_a_thread_keeps_the_place_of_its_loader(
+async def test_a_query_in_a_thread_keeps_the_permit_of_its_loader(
     connect: Connect, stack: AsyncExitStack, ending: str, in_outage: bool
 ) -> None:
     settings: dict[str, Any] = {"max_concurrent_loads": 1, "lease_seconds": 600}
@@ -228,7 +228,7 @@ async def test_a_query_in_a_thread_keeps_the_place_of_its_loader(
     assert await cache.get_or_load("a", origin.load) == b"next"
 
 
-async def test_a_cancelled_loaders_thread_does_not_queue_behind_its_own_place(
+async def test_a_cancelled_loaders_thread_does_not_queue_behind_its_own_permit(
     connect: Connect, stack: AsyncExitStack
 ) -> None:
     cache = await with_settings(connect, stack, max_concurrent_loads=1, lease_seconds=600)
@@ -254,7 +254,7 @@ async def test_a_cancelled_loaders_thread_does_not_queue_behind_its_own_place(
 
 
 @pytest.mark.parametrize("limit", [0, 1])
-async def test_the_loop_is_changed_only_if_places_count(
+async def test_the_loop_is_changed_only_if_permits_count(
     connect: Connect, stack: AsyncExitStack, limit: int
 ) -> None:
     cache, loop = await with_settings(connect, stack, max_concurrent_loads=limit), asyncio.get_running_loop()

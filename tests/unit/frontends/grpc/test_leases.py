@@ -420,7 +420,7 @@ async def test_get_or_lease_states_its_lease(cache: Any, clock: ManualClock, in_
     assert (await leased(cache)).lease_token
 
 
-async def test_get_or_lease_in_a_loader_needs_no_place_and_tells_of_a_change(start_node: StartNode) -> None:
+async def test_get_or_lease_in_a_loader_needs_no_permit_and_tells_of_a_change(start_node: StartNode) -> None:
     cache = cache_stub(await start_node(max_concurrent_loads=1, settle_seconds=60))
     await cache.GetOrLease(pb.GetOrLeaseRequest(key="page"))
     await cache.Delete(driver_pb2.DeleteRequest(key="row"))
@@ -459,7 +459,7 @@ async def test_an_invalid_set_ends_its_lease(cache: Any, fault: Any) -> None:
     assert (await cache.GetOrLease(read)).lease_token
 
 
-async def test_an_invalid_row_frees_its_place(start_node: StartNode) -> None:
+async def test_an_invalid_row_frees_its_permit(start_node: StartNode) -> None:
     cache = cache_stub(await start_node(max_concurrent_loads=1))
     write = driver_pb2.SetRequest(key=KEY, tags=[""], lease_token=(await leased(cache)).lease_token)
     assert (await cache.BatchSet(driver_pb2.BatchSetRequest(requests=[write]))).results[0].HasField("error")

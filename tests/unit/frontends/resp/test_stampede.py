@@ -86,7 +86,7 @@ async def test_no_command_extends_an_entry_beyond_its_settle_window() -> None:
         assert await client("TTL lock") in range(601, 9001)
 
 
-async def test_a_miss_without_a_place_waits_for_one_or_is_refused() -> None:
+async def test_a_miss_without_a_permit_waits_for_one_or_is_refused() -> None:
     async with redis_cluster(
         redis_load_wait_seconds=60, lease_seconds=600, max_concurrent_loads=1
     ) as cluster:
@@ -124,7 +124,7 @@ async def test_under_a_limit_a_pooled_connection_passes_as_the_loader_only_once(
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
-async def test_under_a_limit_each_caller_of_a_shared_connection_needs_a_place(node: str) -> None:
+async def test_under_a_limit_each_caller_of_a_shared_connection_needs_a_permit(node: str) -> None:
     async with redis_cluster(
         2, redis_load_wait_seconds=60, lease_seconds=600, max_concurrent_loads=8
     ) as cluster:

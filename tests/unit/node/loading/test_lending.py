@@ -314,10 +314,10 @@ async def test_a_node_that_was_excluded_has_lost_its_block() -> None:
     assert not await leases(cluster, name, 6)
 
 
-@pytest.mark.parametrize("is_held_back", [False, True])
-async def test_a_forwarded_waiter_hears_of_the_value_when_it_arrives(is_held_back: bool) -> None:
+@pytest.mark.parametrize("is_queued", [False, True])
+async def test_a_forwarded_waiter_hears_of_the_value_when_it_arrives(is_queued: bool) -> None:
     cluster, key = await limited(1), KEYS["n2"][0]
-    token = (await leases(cluster, "n2", 1, first=int(is_held_back))).get(key, b"")
+    token = (await leases(cluster, "n2", 1, first=int(is_queued))).get(key, b"")
     waiting = wait_for(cluster, "n1", key)
     await asyncio.sleep(1.3)
     await cluster.one("n2", Set(key, b"v", lease_token=token))

@@ -157,7 +157,7 @@ async def test_a_stale_value_is_served_while_one_caller_refreshes_it(cluster: Cl
 
 
 @each_way
-async def test_a_caller_waits_for_a_place_unless_the_queue_stands(via: str) -> None:
+async def test_a_caller_waits_for_a_permit_unless_the_queue_is_backed_up(via: str) -> None:
     cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=1))).start()
     token = await take(cluster)
     admitted = begin(cluster, via, OTHERS[0])

@@ -232,7 +232,7 @@ async def test_a_wait_goes_on_if_a_shared_poll_runs_out_of_another_callers_time(
     assert await asyncio.gather(*[waits.wait(read, 1_000, each) for each in (100, 20_000)]) == [late, hit]
 
 
-async def test_a_free_place_wakes_a_waiting_caller() -> None:
+async def test_a_free_permit_wakes_a_waiting_caller() -> None:
     cluster = await Cluster(namespaces=Namespaces(NamespacePolicy(max_concurrent_loads=1))).start()
     other, node = key_owned_by("n2", "n1"), cluster.nodes["n2"]
     lease = (await cluster.read("n2", other, lease=True)).lease

@@ -1,4 +1,4 @@
-"""The places of a shard's origins: who holds one, and who waits for one."""
+"""The permits of a shard's origins: who holds one, and who waits for one."""
 
 from __future__ import annotations
 
@@ -42,57 +42,57 @@ def admitted(at: Fixture, name: str = "post:new", flags: int = 0) -> int:
     return len(reading.get_many(at.shard, keys, lease=TO_LOAD | flags).leases)
 
 
-def limited(places: int) -> Fixture:
-    return Fixture(replace(POLICY, max_concurrent_loads=places, load_wait_ms=500))
+def limited(permits: int) -> Fixture:
+    return Fixture(replace(POLICY, max_concurrent_loads=permits, load_wait_ms=500))
 
 
-def finds_standing_queue(at: Fixture, key: str, ticket: int = 0) -> bool:
+def finds_backed_up_queue(at: Fixture, key: str, ticket: int = 0) -> bool:
     failure = at.read(key, ticket).load_failure
     assert failure is not None
-    return failure.queue_stands
+    return failure.is_backed_up
 
 
 @pytest.fixture
 def single() -> Fixture:
-    """A shard with one place."""
+    """A shard with one permit."""
     return limited(1)
 
 
-def test_by_default_nothing_is_held_back() -> None:
+def test_by_default_nothing_is_queued() -> None:
     assert admitted(Fixture()) == 10
 
 
-def test_a_caller_that_is_held_back_gets_the_old_value_or_the_reason(single: Fixture) -> None:
+def test_a_caller_that_is_queued_gets_the_old_value_or_the_reason(single: Fixture) -> None:
     single.do(Set("post:old", b"old", ttl_ms=1, stale_if_error_ms=60_000))
     single.clock.advance(1)
     single.token("post:a")
     old, missing = single.read("post:old"), single.read("post:b")
     assert (old.outcome, old.value, old.lease) == (GetOutcome.STALE, b"old", None)
-    assert missing.is_held_back
+    assert missing.is_queued
     assert missing.load_failure is not None
     assert missing.load_failure.error == AT_LIMIT
 
 
-def test_a_queue_stands_once_it_is_long_and_has_lasted() -> None:
+def test_a_queue_is_backed_up_once_it_is_long_and_has_lasted() -> None:
     at = limited(2)
     assert (admitted(at, "post:", 1 << QUERY_SHIFT), admitted(at, "user:", 2 << QUERY_SHIFT)) == (10, 10)
     assert admitted(at, "tag:", 3 << QUERY_SHIFT) == 0  # One caller.
     at.clock.advance(500)
-    assert [finds_standing_queue(at, "hot") for _ in range(3)] == [False, True, True]
+    assert [finds_backed_up_queue(at, "hot") for _ in range(3)] == [False, True, True]
     assert at.read("post:0").load_failure is None  # It waits for its key's load.
     at.clock.advance(1_250)
-    assert not finds_standing_queue(at, "after the others have left")
+    assert not finds_backed_up_queue(at, "after the others have left")
 
 
-def test_a_burst_is_no_standing_queue(single: Fixture) -> None:
+def test_a_burst_does_not_back_the_queue_up(single: Fixture) -> None:
     for key in ("a", "b"):
         token = single.token(key)
-        assert not any(finds_standing_queue(single, each) for each in KEYS)
+        assert not any(finds_backed_up_queue(single, each) for each in KEYS)
         single.do(Release(key, token))
         single.clock.advance(2_000)
 
 
-def test_callers_that_load_after_a_quick_failure_need_places_too() -> None:
+def test_callers_that_load_after_a_quick_failure_need_permits_too() -> None:
     at = limited(7)
     first, ticket = at.token(), at.read().ticket
     at.release(first, "refused")
@@ -105,13 +105,13 @@ def test_callers_that_load_after_a_quick_failure_need_places_too() -> None:
     )
 
 
-def test_a_key_that_moves_to_another_node_frees_its_place(single: Fixture) -> None:
+def test_a_key_that_moves_to_another_node_frees_its_permit(single: Fixture) -> None:
     single.token()
     single.shard.loading._leases.keep_only(lambda _: False)
     assert admitted(single) == 1
 
 
-def test_a_lease_that_is_not_renewed_frees_its_place_until_it_is() -> None:
+def test_a_lease_that_is_not_renewed_frees_its_permit_until_it_is() -> None:
     at = limited(1)
     lease = reading.get(at.shard, Get("a", lease=TO_LOAD | SHORT_FIRST)).lease
     assert lease is not None
@@ -131,16 +131,16 @@ def test_a_load_without_a_token_ends_with_a_write_or_when_a_later_one_is_quick()
     assert admitted(at) == 2
 
 
-def test_redis_callers_that_cannot_wait_need_places() -> None:
+def test_redis_callers_that_cannot_wait_need_permits() -> None:
     at, read = limited(12), Get("a", lease=TO_LOAD | TOKENLESS)
     assert [reading.get(at.shard, read).lease is None for _ in range(2)] == [False, True]
     read.lease |= CANNOT_WAIT
-    assert [reading.get(at.shard, read).is_held_back for _ in range(7)] == [False] * 6 + [True]
+    assert [reading.get(at.shard, read).is_queued for _ in range(7)] == [False] * 6 + [True]
     assert admitted(at, "b") == 5
 
 
 @pytest.mark.parametrize("has_token", [False, True])
-def test_after_a_write_other_redis_callers_keep_their_places_for_twice_its_time(has_token: bool) -> None:
+def test_after_a_write_other_redis_callers_keep_their_permits_for_twice_its_time(has_token: bool) -> None:
     at, read = limited(8), Get("a", lease=TO_LOAD | TOKENLESS | CANNOT_WAIT)
     first = reading.get(at.shard, Get("a", lease=TO_LOAD) if has_token else read).lease
     at.clock.advance(50)
@@ -155,7 +155,7 @@ def test_after_a_write_other_redis_callers_keep_their_places_for_twice_its_time(
 
 
 @pytest.mark.parametrize("event", ["left", "written", "deleted"])
-def test_a_place_is_held_until_its_loader_ends(single: Fixture, event: str) -> None:
+def test_a_permit_is_held_until_its_loader_ends(single: Fixture, event: str) -> None:
     key, token = "post:a", single.token("post:a")
     events: dict[str, Operation] = {
         "left": Release(key, token, still_loading=True),
@@ -168,7 +168,7 @@ def test_a_place_is_held_until_its_loader_ends(single: Fixture, event: str) -> N
     assert admitted(single) == 1
 
 
-def test_a_hung_loader_loses_its_place_when_it_is_overdue(single: Fixture) -> None:
+def test_a_hung_loader_loses_its_permit_when_it_is_overdue(single: Fixture) -> None:
     token = single.token("post:a")
     single.clock.advance(LEASE_MS - 1)
     single.do(Renew("post:a", token))
@@ -178,7 +178,7 @@ def test_a_hung_loader_loses_its_place_when_it_is_overdue(single: Fixture) -> No
 
 
 @pytest.mark.parametrize("flag", [NEEDS_NO_PERMIT, EXCLUSIVE, JOINS_QUERY])
-def test_exempt_leases_neither_take_a_place_nor_wait_for_one(single: Fixture, flag: int) -> None:
+def test_exempt_leases_neither_take_a_permit_nor_wait_for_one(single: Fixture, flag: int) -> None:
     assert [admitted(single, "post:a", flag), admitted(single), admitted(single, "post:b", flag)] == [
         10,
         1,
@@ -191,7 +191,7 @@ def test_a_query_is_admitted_whole_or_not_at_all(single: Fixture) -> None:
         assert [admitted(at, f"post:{query}-", query << QUERY_SHIFT) for query in (1, 2)] == [10, 0]
 
 
-def test_loads_that_were_held_back_are_forgotten(single: Fixture) -> None:
+def test_loads_that_were_queued_are_forgotten(single: Fixture) -> None:
     assert admitted(single) == 1
     single.clock.advance(LEASE_MS)
     single.shard.loading.maintain()
@@ -227,7 +227,7 @@ def test_whichever_node_serves_a_colocated_origin_has_its_whole_limit() -> None:
     assert shares(6, [1, 1, 1], ("@db0",)) == [6, 6, 6]
 
 
-def test_a_part_of_a_place_is_a_part_of_the_time() -> None:
+def test_a_part_of_a_permit_is_a_part_of_the_time() -> None:
     at, loads = limited(1), 0
     at.shard.loading._leases.origins.of("a").rule.share = 0.25
     for number in range(400):
@@ -253,7 +253,7 @@ def test_a_storm_is_reported_and_does_not_become_usual() -> None:
     assert (origin.concurrency.usual(at.clock.now_ms() / 1_000), origin.concurrency.highest()) == (1, 40)
 
 
-def test_a_failed_loaders_query_keeps_its_place_beyond_a_short_lease() -> None:
+def test_a_failed_loaders_query_keeps_its_permit_beyond_a_short_lease() -> None:
     at = limited(1)
     lease = reading.get(at.shard, Get("a", lease=TO_LOAD | SHORT_FIRST)).lease
     assert lease is not None
@@ -269,10 +269,10 @@ def test_quick_loads_let_a_slow_keys_redis_callers_pass_only_after_a_whole_lease
         results.append(reading.get(at.shard, read))
         at.clock.advance(101)
         at.do(Set(f"quick{number}", b"v", lease_token=at.token(f"quick{number}")))
-    assert [each.is_held_back for each in results] == [False] * 7 + [True] * 2
+    assert [each.is_queued for each in results] == [False] * 7 + [True] * 2
     assert "redis_load_wait_seconds = 0" in str(results[-1].load_failure)
     at.clock.advance(LEASE_MS - 9 * 101)
-    assert not reading.get(at.shard, read).is_held_back
+    assert not reading.get(at.shard, read).is_queued
 
 
 @pytest.mark.parametrize("event", [None, "left", "written", "deleted"])
