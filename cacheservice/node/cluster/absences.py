@@ -17,7 +17,7 @@ PATIENCE_MS = 15_000
 
 
 class Absences:
-    """The times of excluded nodes, of absentees (reservations.py), and of a missing majority."""
+    """The times of excluded nodes, of absentees (delayed_rebalancing.py), and of a missing majority."""
 
     def __init__(self, clock: Clock, peers: Peers, ownership: Ownership) -> None:
         self.excluded_since: dict[str, int] = {}

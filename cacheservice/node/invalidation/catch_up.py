@@ -31,7 +31,7 @@ from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.invalidation.sender import RangeTombstoneSender, Span, by_seniority
 from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.node.namespaces import Guarantee
-from cacheservice.node.rebalancing.debts import Debts
+from cacheservice.node.rebalancing.pending_hints import Debts
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import Tasks
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone

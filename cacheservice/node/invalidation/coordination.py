@@ -54,7 +54,7 @@ from cacheservice.node.invalidation.sweeper import Sweeper
 from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.observer import ClusterObserver
-from cacheservice.node.rebalancing.debts import Debts
+from cacheservice.node.rebalancing.pending_hints import Debts
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.tombstones.tombstones import (

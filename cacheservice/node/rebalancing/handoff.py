@@ -17,9 +17,9 @@ reads reorder them between the passes, and an interrupted handoff goes on with t
 A node pauses while it lags itself. A key with an excluded owner keeps its mark, and its pass is repeated.
 There is no final comparison of all keys, so a receiver must never confirm an entry that it has not stored.
 
-A partial handoff (succession/reservations.py) sends only retained entries. It verifies and drops only those,
-and the missed keys, so it walks no partition without retained entries. Only if replicas lack other entries
-does a node that steps aside also send these *sole copies*, for as long as it has time.
+A partial handoff (succession/delayed_rebalancing.py) sends only retained entries. It verifies and drops only
+those, and the missed keys, so it walks no partition without retained entries. Only if replicas lack other
+entries does a node that steps aside also send these *sole copies*, for as long as it has time.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Unlike a hint, such a key is listed by all its holders, so that the crash of one loses nothing. It also stays
 listed after its delivery, until the reservation has ended and the stand-ins have dropped their copies.
-See succession/reservations.py.
+See succession/delayed_rebalancing.py.
 """
 
 from __future__ import annotations

@@ -19,8 +19,8 @@ from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Guarantee, Namespaces
-from cacheservice.node.rebalancing.debts import Debts
 from cacheservice.node.rebalancing.hints import Hints, hint_budget
+from cacheservice.node.rebalancing.pending_hints import Debts
 from cacheservice.node.shard.growth import Growth
 from cacheservice.store import PartitionedStore, Store
 

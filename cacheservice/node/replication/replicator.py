@@ -19,11 +19,11 @@ from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wa
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
-from cacheservice.node.rebalancing.debts import Debts
 from cacheservice.node.rebalancing.in_flight import Delivery, InFlight
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.pacer import Pacer
+from cacheservice.node.rebalancing.pending_hints import Debts
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.schedule import Schedule

@@ -34,8 +34,7 @@ from cacheservice.node.operations import (
     is_write,
     keys_of,
 )
-from cacheservice.node.requests.forwarder import Forwarder
-from cacheservice.node.requests.gatherer import (
+from cacheservice.node.requests.batcher import (
     ALONE,
     MAX_VALUE_BYTES,
     OTHER_WRITE,
@@ -45,6 +44,7 @@ from cacheservice.node.requests.gatherer import (
     Group,
     kind_of,
 )
+from cacheservice.node.requests.forwarder import Forwarder
 from cacheservice.node.requests.primary import Primary
 from cacheservice.node.requests.routing import (
     MAX_HOPS,

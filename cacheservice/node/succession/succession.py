@@ -27,7 +27,7 @@ participants have accepted it (agreement.py). These are all the rules, in the wo
    with its final snapshots, meets the others in the same way (`Status.continues`).
 6. Only an operator gives up a missing disk with journaled or strict entries, even if its node is back with
    another. Keys that have lost their up-to-date disks are merged once all `Placement.holders` are present.
-7. While the places of absent nodes are reserved, volatile keys keep their placement (reservations.py).
+7. While the places of absent nodes are reserved, volatile keys keep their placement (delayed_rebalancing.py).
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
@@ -60,6 +60,12 @@ from cacheservice.node.cluster.configuration import (
     dense_ranks,
 )
 from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.succession.delayed_rebalancing import (
+    after_handoff,
+    next_reservation,
+    with_absentees_away,
+    with_entries_of,
+)
 from cacheservice.node.succession.flushes import next_flushes
 from cacheservice.node.succession.lagging import (
     are_missed_keys_listed,
@@ -70,12 +76,6 @@ from cacheservice.node.succession.lagging import (
     would_lose_writes,
 )
 from cacheservice.node.succession.quorums import QUORUMS, Quorum, Tally
-from cacheservice.node.succession.reservations import (
-    after_handoff,
-    next_reservation,
-    with_absentees_away,
-    with_entries_of,
-)
 from cacheservice.ring import RingMember, shared_ring
 
 

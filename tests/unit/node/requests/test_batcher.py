@@ -22,7 +22,7 @@ from cacheservice.node.operations import (
     Touch,
     TouchResult,
 )
-from cacheservice.node.requests.gatherer import MAX_BYTES, MAX_CALLS, MAX_VALUE_BYTES
+from cacheservice.node.requests.batcher import MAX_BYTES, MAX_CALLS, MAX_VALUE_BYTES
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.tasks import resolve
 from cacheservice.server.admission import Admission

@@ -1,4 +1,4 @@
-/* One default key while the place of an owner is reserved: node/succession/reservations.py and
+/* One default key while the place of an owner is reserved: node/succession/delayed_rebalancing.py and
  * node/rebalancing/missed_keys.py. Properties: no node that counts as up to date has a replaced value, and an
  * entry that nobody has written survives the absence of one owner and the crash of the other.
  *

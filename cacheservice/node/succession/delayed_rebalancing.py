@@ -4,7 +4,7 @@ A node that is declared dead, or that stops, loses its vote and leaves the targe
 the handoff that follows is *partial*: it moves only the entries that cannot be loaded again, and volatile
 keys keep their placement. Their new owners are *stand-ins*, which get the writes. All holders list the keys
 that are written (rebalancing/missed_keys.py), and their state is sent when the *absentee* is back.
-Elasticsearch's delayed allocation has the same purpose. The rules, as in tests/model/reservation.pml:
+Elasticsearch's delayed allocation has the same purpose. The rules, as in tests/model/delayed_rebalancing.pml:
 
 1. Absentees are in one failure domain, and no other node depends on their hints. A majority reserves their
    places, while no full handoff runs.
