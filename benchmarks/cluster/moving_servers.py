@@ -166,7 +166,7 @@ class OurMover(Mover, Ours):
         flags = f"--max-memory {self.memory()} --data-dir data{self.port + number}"
         flags += f" --snapshot-seconds {self.snapshot_seconds}"
         if self.drains and "restart_seconds" in self.known_settings:
-            flags += " --restart-seconds 0"  # Otherwise it would step aside, and not drain.
+            flags += " --restart-seconds 0"  # Otherwise it would restart gracefully, and not drain.
         flags += f" --drain-seconds {LIMIT_SECONDS} --warmup-timeout-seconds {LIMIT_SECONDS}"
         # With equal seeds, all stores would have their keys in the same order, unlike in production.
         command = ["env", f"PYTHONHASHSEED={len(self.pids) + 1}", *self.command(number), *flags.split()]

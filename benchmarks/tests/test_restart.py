@@ -19,7 +19,7 @@ LOAD = SteadyLoad(rate=1_000.0, keys=300, before=6.0, after=40.0)
 async def test_a_cluster_that_was_killed_does_not_flood_its_origin(restart: Restart, tmp_path: Path) -> None:
     seen = await run(restart, LOAD, tmp_path)
 
-    # While a process stands still, nothing is answered. Then reads fail, and queries come all at once.
+    # While a process pauses, nothing is answered. Then reads fail, and queries come all at once.
     before = round(LOAD.before / WINDOW_SECONDS)
     assert sum(seen.misses[:before]) < sum(seen.hits[:before]) / 100
     assert median(seen.ratios[-round(10 / WINDOW_SECONDS) :]) > 0.99

@@ -300,7 +300,7 @@ def forget(
     """Give up the data of lost nodes, so that the cluster stops waiting for them.
 
     Acknowledged writes that only these nodes had are lost. Make sure that they are not running anywhere. The
-    exit code is 1 if keys still wait for nodes. If the place of a silent or restarting node is being kept,
+    exit code is 1 if keys still wait for nodes. If rebalancing is delayed for a silent or restarting node,
     the others make new copies at once.
     """
     addresses, request = split_targets(target), ForgetRequest(node_ids=nodes)

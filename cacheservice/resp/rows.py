@@ -17,7 +17,7 @@ from cacheservice.node.collections.hashes import decode_field
 from cacheservice.node.collections.large import too_much_to_read
 from cacheservice.node.collections.sorted_sets import SCORE_BYTES, decode_score
 from cacheservice.node.collections.stored import StoredCollection
-from cacheservice.node.collections.tree import Node, decode_rows, offset_of, rows_between
+from cacheservice.node.collections.tree import Subtree, decode_rows, offset_of, rows_between
 from cacheservice.resp import slices
 from cacheservice.resp.database import Database
 from cacheservice.resp.protocol import Encoded, encode
@@ -56,7 +56,7 @@ def check_reply(db: Database, columns: int, row_bytes: int, count: int) -> None:
         raise too_much_to_read(f"about {size:,} bytes", f"max_message_bytes ({max_bytes:,})")
 
 
-def _tree(stored: StoredCollection, columns: int) -> Node:
+def _tree(stored: StoredCollection, columns: int) -> Subtree:
     assert stored.large is not None
     return stored.large.order if columns >= RANKED_MEMBERS else stored.large.rows
 

@@ -121,7 +121,7 @@ class ConnectionPool:
         self.count_outgoing: Callable[[], int] = int
         """Returns the number of connections to other nodes."""
         self.look_for_stall: Callable[[], object] = int
-        """Calls `stalled` if the process has stood still since the last call."""
+        """Calls `stalled` if the process has paused since the last call."""
         self.stalled_at = -inf
         """The `time.monotonic` at which the last stall was recognized."""
         self._has_stalled = False

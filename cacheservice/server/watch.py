@@ -10,7 +10,7 @@ from cacheservice.clock import Clock
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument, NotReady
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.shard.events import Backlog, Events, Lost, Notification
+from cacheservice.node.shard.events import Events, Lost, Notification, WatcherQueue
 from cacheservice.rpc.channel import CallFailed, stub
 from cacheservice.server.codecs import watch as watch_codec
 from cacheservice.server.peers.channels import PeerChannels
@@ -33,7 +33,7 @@ class Relay:
         self,
         request: driver_pb2.WatchRequest,
         account: str,
-        backlog: Backlog,
+        backlog: WatcherQueue,
         channels: PeerChannels,
         clock: Clock,
     ) -> None:
@@ -128,7 +128,7 @@ class Watches:
         self._channels = channels
         self._clock = clock
         self._peers: dict[str, str] = {}
-        self._relays: dict[Relay, Backlog] = {}
+        self._relays: dict[Relay, WatcherQueue] = {}
         self._wakeups: set[asyncio.Event] = set()
         self._closed = False
 
@@ -180,7 +180,7 @@ class Watches:
 
     async def _write_all(
         self,
-        backlog: Backlog,
+        backlog: WatcherQueue,
         wakeup: asyncio.Event,
         write: Callable[[driver_pb2.WatchResponse], Awaitable[None]],
         *,
@@ -206,7 +206,7 @@ class Watches:
             if taken[0].node_id == self._node_id and not is_steady:
                 heartbeat_at = self._clock.now_ms() + HEARTBEAT_MS
 
-    def _announce(self, relay: Relay, backlog: Backlog) -> None:
+    def _announce(self, relay: Relay, backlog: WatcherQueue) -> None:
         """Queues this node's heartbeat, with the ring's epoch, and then a heartbeat or gap for each peer."""
         alive = self._events.alive()
         backlog.add(alive)

@@ -206,7 +206,7 @@ class NodeProcess:
         self.process.wait()
 
     def stop(self) -> int:
-        """Shuts the node down with SIGTERM, so that it drains or steps aside. Returns the exit code."""
+        """Sends SIGTERM, so that the node drains or begins a graceful restart. Returns the exit code."""
         self.resume()
         self.process.terminate()
         return self.wait()

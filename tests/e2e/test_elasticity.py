@@ -122,7 +122,7 @@ async def test_entries_held_only_by_a_drained_node_survive(start_cluster: StartC
 async def test_an_invalidated_tag_is_gone_everywhere_even_where_it_could_not_be_told(
     start_cluster: StartCluster,
 ) -> None:
-    cluster = start_cluster(5, *FAILOVER, patient=False)  # One of them has to notice that it stood still.
+    cluster = start_cluster(5, *FAILOVER, patient=False)  # One of them has to notice that it paused.
     keys = [f"key:{number}" for number in range(100)]
     first, stopped, *_ = cluster.nodes
     await fill(cluster.addresses, keys, "one")

@@ -36,7 +36,7 @@ RESTING_KEYS_OF_A_MODE = 500
 RESTING_BYTES = 2_000
 SNAPSHOTS_KEPT = 2
 STALL_SECONDS = 0.05
-"""Of the time between two answers, no more counts: a node that stands still cannot write to its disk."""
+"""Of the time between two answers, no more counts: a node that pauses cannot write to its disk."""
 NAME_SECONDS = 0.01
 """By so much the name of a snapshot may be later than its beginning, to differ from those of other files."""
 

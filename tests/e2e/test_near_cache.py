@@ -1,4 +1,4 @@
-"""Near caches while nodes are killed or stand still: nothing old is served for longer than the bound."""
+"""Near caches while nodes are killed or pause: nothing old is served for longer than the bound."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DEADLINE_SECONDS = 30
 
 @pytest.fixture
 def cluster(tmp_path: Path, fault: signal.Signals) -> Iterator[ProcessCluster]:
-    """A paused node must be excluded at once, so that its keys are overwritten while it stands still."""
+    """A paused node must be excluded at once, so that its keys are overwritten while it pauses."""
     made = ProcessCluster(len(NAMES), *(() if fault == signal.SIGSTOP else PATIENT), folder=tmp_path)
     yield settled(made)
     made.stop()

@@ -1,4 +1,4 @@
-"""Real processes whose packets get lost, or who stand still."""
+"""Real processes whose packets get lost, or who pause."""
 
 from __future__ import annotations
 

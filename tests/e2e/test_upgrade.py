@@ -84,7 +84,7 @@ async def test_a_rolling_update_and_its_rollback_are_not_noticed(tmp_path: Path,
         for source in (None, baseline):
             for node in cluster.running:
                 assert node.stop() == 0
-                assert "stepped aside" in node.log.read_text()
+                assert "(restart_seconds)" in node.log.read_text()
                 cluster.add(node.node_id, source=source)
             cluster.wait_converged()
             check(cluster, FILLED)

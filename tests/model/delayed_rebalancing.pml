@@ -1,71 +1,71 @@
-/* One default key while the place of an owner is reserved: node/succession/delayed_rebalancing.py and
+/* One default key while rebalancing is delayed for an owner: node/succession/delayed_rebalancing.py and
  * node/rebalancing/missed_keys.py. Properties: no node that counts as up to date has a replaced value, and an
  * entry that nobody has written survives the absence of one owner and the crash of the other.
  *
- * ABSENTEE and PARTNER own the key, and STAND_IN is next on the ring. A write reaches all its holders at once;
+ * ABSENT and PARTNER own the key, and TEMPORARY is next on the ring. A write reaches all its holders at once;
  * replication.pml has the writes in flight. A deletion leaves no tombstone. Sets are bit masks.
  */
 
 #define WRITES   3
 #define ABSENCES 2
 
-#define ABSENTEE 0
+#define ABSENT 0
 #define PARTNER  1
-#define STAND_IN 2
+#define TEMPORARY 2
 #define BIT(n)      (1 << (n))
 #define HAS(set, n) ((set) >> (n) & 1)
 
-/* The absentee is in sync; excluded; out of the term's records; a member again; or has got all missed keys. */
+/* The absent node is in sync; excluded; out of the term's records; a member again; or has got all missed keys. */
 mtype = { in_sync, excluded, away, returned, caught_up };
 mtype state = in_sync;
 
-/* The Reservation. `process` is the absentee's. */
-bool is_reserved, is_replicated, has_lost;
+/* The RebalancingDelay. `process` is the absent node's. */
+bool is_delayed, is_replicated, has_lost;
 byte process;
 
 byte entry[3] = 1;     /* A version, or 0. */
 byte missed, gaps;     /* The nodes that have the key among their MissedKeys, and those that had no room for it. */
 bool is_hinted;        /* Whether the primary has an ordinary hint. */
 bool is_delivered;     /* Whether the members have gone through their MissedKeys in this handoff. */
-bool partner_runs = true, stand_in_is_member = true, stand_in_lags, stand_in_holds;
-byte batch;            /* The entry that the absentee is giving back. */
+bool partner_runs = true, temporary_is_member = true, temporary_lags, temporary_holds;
+byte batch;            /* The entry that the absent node is giving back. */
 bool is_given_back;
 
-byte running = 1;      /* The absentee's process, or the one that it resumes. */
+byte running = 1;      /* The absent node's process, or the one that it resumes. */
 byte snapshot[ABSENCES + 2], volumes;  /* By process: its entry, and whether a copy of that volume exists. */
 
 byte latest = 1, writes = 1, absences;
-bool may_be_lost;      /* Whether the reservation was given up. */
+bool may_be_lost;      /* Whether the delay was given up. */
 
-#define PRIMARY       (state == in_sync -> ABSENTEE : (partner_runs -> PARTNER : STAND_IN))
+#define PRIMARY       (state == in_sync -> ABSENT : (partner_runs -> PARTNER : TEMPORARY))
 #define IS_BACK       (state != excluded && state != away)
 #define IS_CURRENT(n) (entry[n] == 0 || entry[n] == latest)
-#define IS_CAUGHT_UP  (stand_in_is_member && !is_hinted && is_delivered)
+#define IS_CAUGHT_UP  (temporary_is_member && !is_hinted && is_delivered)
 
 inline store(n) {
     entry[n] = value;
     if
-#ifdef NO_STAND_INS_LIST
-    :: n == STAND_IN
+#ifdef NO_TEMPORARY_LIST
+    :: n == TEMPORARY
 #endif
-    :: is_reserved -> missed = missed | BIT(n)
-    :: is_reserved && !HAS(missed, n) -> gaps = gaps | BIT(n)
+    :: is_delayed -> missed = missed | BIT(n)
+    :: is_delayed && !HAS(missed, n) -> gaps = gaps | BIT(n)
     :: else
     fi
 }
 
 /* Replicator._start and Replica.apply_replicated */
 inline replicate() {
-    if :: IS_BACK -> store(ABSENTEE) :: else fi;
+    if :: IS_BACK -> store(ABSENT) :: else fi;
     if :: partner_runs -> store(PARTNER) :: else fi;
-    if :: stand_in_is_member && (state != in_sync || is_reserved) -> store(STAND_IN) :: else fi;
-    is_hinted = is_hinted || state == excluded || !stand_in_is_member;
+    if :: temporary_is_member && (state != in_sync || is_delayed) -> store(TEMPORARY) :: else fi;
+    is_hinted = is_hinted || state == excluded || !temporary_is_member;
     value = 0
 }
 
-inline end_reservation() { is_reserved = false; is_replicated = false; process = 0; missed = 0; gaps = 0; batch = 0 }
-inline give_up() { end_reservation(); may_be_lost = true; state = (state == caught_up -> returned : state) }
-inline reserve() { is_reserved = true; is_delivered = false; process = running }
+inline end_delay() { is_delayed = false; is_replicated = false; process = 0; missed = 0; gaps = 0; batch = 0 }
+inline give_up() { end_delay(); may_be_lost = true; state = (state == caught_up -> returned : state) }
+inline reserve() { is_delayed = true; is_delivered = false; process = running }
 
 #ifdef NO_GAPS
 #define HAS_GAP false
@@ -75,7 +75,7 @@ inline reserve() { is_reserved = true; is_delivered = false; process = running }
 
 active proctype cluster() {
     byte value, copy;
-    entry[STAND_IN] = 0;
+    entry[TEMPORARY] = 0;
     do
     :: atomic {
         writes <= WRITES -> writes++; latest = writes;
@@ -84,19 +84,19 @@ active proctype cluster() {
     }
     :: assert(IS_CURRENT(PRIMARY))
 
-    /* The absentee falls silent, and is declared dead. */
+    /* The absent node falls silent, and is declared dead. */
     :: atomic { state == in_sync && partner_runs && absences < ABSENCES -> absences++; state = excluded }
     :: atomic { state == excluded -> state = away; reserve() }
-    /* It steps aside: it stays a member until the partial handoff has ended, and then writes its snapshot. */
+    /* It restarts gracefully: it stays a member until the partial handoff has ended, and then writes its snapshot. */
     :: atomic {
         state == in_sync && partner_runs && absences < ABSENCES -> absences++; state = away; reserve();
-        is_replicated = true; stand_in_holds = true;
-        snapshot[running] = entry[ABSENTEE]; volumes = volumes | BIT(running); running = 0; entry[ABSENTEE] = 0
+        is_replicated = true; temporary_holds = true;
+        snapshot[running] = entry[ABSENT]; volumes = volumes | BIT(running); running = 0; entry[ABSENT] = 0
     }
     /* It starts from any copy of its volume. */
     :: atomic {
         !running -> select(copy : 1 .. ABSENCES);
-        if :: HAS(volumes, copy) -> running = copy; entry[ABSENTEE] = snapshot[copy] :: else fi;
+        if :: HAS(volumes, copy) -> running = copy; entry[ABSENT] = snapshot[copy] :: else fi;
         copy = 0
     }
     :: atomic {
@@ -109,7 +109,7 @@ active proctype cluster() {
 
     /* HintedHandoff.deliver */
     :: atomic {
-        is_hinted && state != excluded && stand_in_is_member -> is_hinted = false; value = entry[PRIMARY]; replicate()
+        is_hinted && state != excluded && temporary_is_member -> is_hinted = false; value = entry[PRIMARY]; replicate()
     }
     :: atomic {
         !is_delivered && state != excluded -> is_delivered = true; is_hinted = is_hinted || HAS(missed, PRIMARY)
@@ -117,37 +117,37 @@ active proctype cluster() {
 
     /* _Succession._with_progress */
     :: atomic {
-        is_reserved && !has_lost && state == away && IS_CAUGHT_UP && !HAS_GAP ->
-        is_replicated = true; stand_in_lags = false;
-        if :: stand_in_holds = true :: skip fi  /* The partial handoff may go on. */
+        is_delayed && !has_lost && state == away && IS_CAUGHT_UP && !HAS_GAP ->
+        is_replicated = true; temporary_lags = false;
+        if :: temporary_holds = true :: skip fi  /* The partial handoff may go on. */
     }
-    :: atomic { is_reserved && state == returned && IS_CAUGHT_UP && !HAS_GAP -> state = caught_up }
+    :: atomic { is_delayed && state == returned && IS_CAUGHT_UP && !HAS_GAP -> state = caught_up }
     :: atomic {
         state == caught_up && !has_lost && IS_CAUGHT_UP -> state = in_sync;
 #ifndef NO_PURGE
-        entry[STAND_IN] = 0;
+        entry[TEMPORARY] = 0;
 #endif
-        stand_in_holds = false; stand_in_lags = false; end_reservation()
+        temporary_holds = false; temporary_lags = false; end_delay()
     }
     /* Its time is up, a list is incomplete, the ring changes, or an operator says so. */
-    :: atomic { is_reserved -> give_up() }
+    :: atomic { is_delayed -> give_up() }
 
-    :: atomic { state == away && partner_runs && stand_in_is_member -> stand_in_is_member = false; stand_in_lags = true }
-    :: atomic { !stand_in_is_member -> stand_in_is_member = true }
+    :: atomic { state == away && partner_runs && temporary_is_member -> temporary_is_member = false; temporary_lags = true }
+    :: atomic { !temporary_is_member -> temporary_is_member = true }
 
     /* The partner crashes, with its hints and its list. */
     :: atomic {
-        partner_runs && state != in_sync && state != excluded && stand_in_is_member ->
+        partner_runs && state != in_sync && state != excluded && temporary_is_member ->
         partner_runs = false; entry[PARTNER] = 0; is_hinted = false; is_delivered = false; has_lost = true;
         missed = missed & ~BIT(PARTNER); gaps = gaps & ~BIT(PARTNER);
         state = (state == caught_up -> returned : state);
-        entry[STAND_IN] = (stand_in_holds && !stand_in_lags -> entry[STAND_IN] : 0);  /* Ownership.drop_stale */
+        entry[TEMPORARY] = (temporary_holds && !temporary_lags -> entry[TEMPORARY] : 0);  /* Ownership.drop_stale */
         if
 #ifndef NO_SHARING
         :: !is_replicated -> give_up()
 #endif
-#ifndef NO_STAND_INS_RANK
-        :: stand_in_lags -> give_up()
+#ifndef NO_TEMPORARY_RANK
+        :: temporary_lags -> give_up()
 #endif
         :: else
         fi
@@ -156,22 +156,22 @@ active proctype cluster() {
     :: atomic {
         state == caught_up && has_lost && !is_given_back -> is_given_back = true;
 #ifndef NO_GIVING_BACK
-        batch = entry[ABSENTEE]
+        batch = entry[ABSENT]
 #endif
     }
     :: atomic {
         batch ->
 #ifndef NO_RECEIVERS_LIST
-        batch = (HAS(missed | gaps, STAND_IN) -> 0 : batch);
+        batch = (HAS(missed | gaps, TEMPORARY) -> 0 : batch);
 #endif
-        entry[STAND_IN] = (batch > entry[STAND_IN] -> batch : entry[STAND_IN]); batch = 0
+        entry[TEMPORARY] = (batch > entry[TEMPORARY] -> batch : entry[TEMPORARY]); batch = 0
     }
-    /* A full handoff makes the absentee equal to the primary. */
+    /* A full handoff makes the absent node equal to the primary. */
     :: atomic {
-        (state == returned && !is_reserved || state == caught_up && is_given_back && !batch) && IS_CAUGHT_UP ->
-        entry[ABSENTEE] = entry[PRIMARY]; entry[STAND_IN] = 0; state = in_sync;
-        stand_in_holds = false; stand_in_lags = false; end_reservation()
+        (state == returned && !is_delayed || state == caught_up && is_given_back && !batch) && IS_CAUGHT_UP ->
+        entry[ABSENT] = entry[PRIMARY]; entry[TEMPORARY] = 0; state = in_sync;
+        temporary_holds = false; temporary_lags = false; end_delay()
     }
-    :: assert(state != in_sync || latest > 1 || entry[ABSENTEE] || may_be_lost && !partner_runs)
+    :: assert(state != in_sync || latest > 1 || entry[ABSENT] || may_be_lost && !partner_runs)
     od
 }

@@ -69,13 +69,13 @@ typedef Node {
     byte entry;
     byte in_term;  /* 0 after a restart. */
     bool is_primary; byte replicas; byte excluded;  /* Its Holders in that term. */
-    byte owed;  /* The nodes for which it has a hint. */
+    byte pending;  /* The nodes for which it has a hint. */
     byte sent; byte sent_in; byte waiting;  /* The state in flight, its term, and the replicas that lack it. */
     bool has_client; byte result; byte seen_before  /* The operation that waits for these replicas. */
 }
 Node node[NODES];
 byte restarted, wiped;          /* Sets of nodes. */
-byte inherited;                 /* Debts.has_inherited */
+byte inherited;                 /* PendingHints.has_inherited */
 byte unverified;                /* The nodes that must compare their entry with the primary's in a handoff. */
 byte batch, batch_to;           /* The entry that the handoff has sent, and the nodes that it has yet to reach. */
 bool is_sent;
@@ -83,13 +83,13 @@ bool is_sent;
 #define BATCH         BIT(NOBODY)  /* In `waiting`: the operation may have overtaken the batch. */
 #define IS_CURRENT(n) (n != NOBODY && node[n].in_term == CURRENT)
 #define IS_IDLE(n)    (!node[n].waiting)
-#define CONCERNED(n)  (BIT(n) | PRESENT | TARGETS | EXCLUDED)  /* Debts.add */
+#define CONCERNED(n)  (BIT(n) | PRESENT | TARGETS | EXCLUDED)  /* PendingHints.add */
 
 /* The clients' view. Each write is a read-modify-write, so a state is the set of the writes that led to it. */
 byte lineage[WRITES + 2], seen = BIT(1), expired, writes = 1, faults;
 #define STATE(entry) lineage[(entry -> NUMBER(entry) : expired)]
 
-hidden byte i, j, best, returned, was_placed, owed, standing[NODES];
+hidden byte i, j, best, returned, was_placed, pending, standing[NODES];
 
 /* _Layout._compute and Ownership.adopt */
 inline adopt() {
@@ -147,7 +147,7 @@ inline replicate(n) {
 #ifndef NO_LANES
     ADD(node[n].waiting, (n == primary && batch_to && batch != node[n].entry -> BATCH : 0));
 #endif
-    ADD(node[n].owed, node[n].excluded);
+    ADD(node[n].pending, node[n].excluded);
     finish_if_confirmed(n)
 }
 
@@ -216,15 +216,15 @@ proctype serve(byte me) {
     /* HintedHandoff.deliver */
 #define MAY_ASK_PRIMARY (primary == NOBODY && !EXCLUDED || IS_CURRENT(primary))
     :: d_step {
-        !WITHIN(node[me].owed, records & ~members) && IS_CURRENT(me) && IS_IDLE(me) && MAY_ASK_PRIMARY;
-        node[me].owed = 0; CUT(inherited, BIT(me));
+        !WITHIN(node[me].pending, records & ~members) && IS_CURRENT(me) && IS_IDLE(me) && MAY_ASK_PRIMARY;
+        node[me].pending = 0; CUT(inherited, BIT(me));
         if
 #ifdef NO_ABSENCE
         :: me == primary && !node[me].entry
 #endif
         :: me == primary -> replicate(me)
         :: primary == NOBODY
-        :: else -> ADD(node[primary].owed, CONCERNED(primary))
+        :: else -> ADD(node[primary].pending, CONCERNED(primary))
         fi
     }
 
@@ -275,7 +275,7 @@ proctype serve(byte me) {
         faults++;
         node[me].in_term = 0; node[me].is_primary = false; node[me].replicas = 0; node[me].excluded = 0;
         end_operation(me);
-        node[me].owed = 0; CUT(inherited, BIT(me)); ADD(restarted, BIT(me));
+        node[me].pending = 0; CUT(inherited, BIT(me)); ADD(restarted, BIT(me));
         if :: node[me].entry = 0; ADD(wiped, BIT(me)) :: skip fi
     }
     od
@@ -308,7 +308,7 @@ inline begin_term() {
         :: HAS(members & ~restarted, i) && node[i].waiting ->
             if
             :: i == primary && !HAS(returned, i) -> replicate(i)
-            :: else -> end_operation(i); end_requests(i); ADD(node[i].owed, CONCERNED(i))
+            :: else -> end_operation(i); end_requests(i); ADD(node[i].pending, CONCERNED(i))
             fi
         :: else
         fi;
@@ -349,10 +349,10 @@ inline change_nodes() {
     begin_term()
 }
 
-/* Progress.owed of these nodes together. */
-inline collect_debts(debtors) {
-    owed = 0;
-    EACH(i) { ADD(owed, (HAS(debtors, i) -> node[i].owed | (node[i].waiting -> CONCERNED(i) : 0) : 0)) }
+/* Progress.hint_recipients of these nodes together. */
+inline collect_hints(senders) {
+    pending = 0;
+    EACH(i) { ADD(pending, (HAS(senders, i) -> node[i].pending | (node[i].waiting -> CONCERNED(i) : 0) : 0)) }
 }
 
 /* lagging.recovered and lagging.with_ranks_restored. The node's own work may take any time. */
@@ -360,12 +360,12 @@ inline collect_debts(debtors) {
 inline recover(n) {
     d_step {
         HAS(lagging & members, n) && !(restarted & members);
-        collect_debts(members);
-#ifndef NO_ABSENT_DEBTORS
-        EACH(i) { ADD(owed, (HAS(records & ~members, i) && RANK(i) < RANK(n % NODES) -> BIT(n) : 0)) }
+        collect_hints(members);
+#ifndef NO_ABSENT_SENDERS
+        EACH(i) { ADD(pending, (HAS(records & ~members, i) && RANK(i) < RANK(n % NODES) -> BIT(n) : 0)) }
 #endif
         if
-        :: !HAS(owed, n) ->
+        :: !HAS(pending, n) ->
             CUT(lagging, BIT(n));
             EACH(i) { standing[i] = 5 * rank_after_hints[i] + (HAS(records & ~lagging, i) -> 0 : 1 + rank[i]) }
             rank_by_standing();
@@ -379,15 +379,15 @@ inline recover(n) {
 /* lagging.has_handed_off, _Succession._after_handoff and lagging.would_lose_writes */
 #define IS_HANDED_OFF (is_moving && !(unverified & members) && (IS_DELIVERED || primary == NOBODY && !lagging))
 inline end_handoff() {
-    collect_debts(lagging);
-    j = owed;
-    collect_debts(members);
-    ADD(j, owed & ~lagging);
-    collect_debts(inherited);
-    ADD(j, owed);
+    collect_hints(lagging);
+    j = pending;
+    collect_hints(members);
+    ADD(j, pending & ~lagging);
+    collect_hints(inherited);
+    ADD(j, pending);
 #ifndef NO_EARLIER_OWNERS
-    collect_debts(placed & members);
-    ADD(j, (WITHIN(TARGETS, lagging) -> owed & TARGETS : 0));
+    collect_hints(placed & members);
+    ADD(j, (WITHIN(TARGETS, lagging) -> pending & TARGETS : 0));
 #endif
     if
     :: j  /* Not yet. */
@@ -396,7 +396,7 @@ inline end_handoff() {
         if
         :: primary != NOBODY ->
             ring = records; placed = OWNERS(ring); lost = 0;
-            EACH(i) { rank_after_hints[i] = 0; standing[i] = HAS(lagging, i); ADD(inherited, (node[i].owed != 0) << i) }
+            EACH(i) { rank_after_hints[i] = 0; standing[i] = HAS(lagging, i); ADD(inherited, (node[i].pending != 0) << i) }
             rank_by_standing()
         :: else  /* Placement.awaited */
         fi;

@@ -94,7 +94,7 @@ class Site:
 
     @asynccontextmanager
     async def paused(self, *node_ids: str) -> AsyncIterator[None]:
-        """Lets the nodes stand still. The body runs once they have lost their votes."""
+        """Lets the nodes pause. The body runs once they have lost their votes."""
         pauses = [
             asyncio.create_task(self.world.stand_still(self.world.nodes[each], 999)) for each in node_ids
         ]

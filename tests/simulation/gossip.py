@@ -37,7 +37,7 @@ WALL_MS = 1_700_000_000_000
 WINDOW_MS = 10_000
 """Messages are counted by windows of so long."""
 FORGIVEN_PAUSE_MS = 3_000
-"""Nobody is to be taken for dead who stands still for no longer."""
+"""Nobody is to be taken for dead who pauses for no longer."""
 
 Precedence = tuple[tuple[int, int, str], int]
 
@@ -83,7 +83,7 @@ class Network:
 
 
 class SimMember:
-    """A core with an address and a clock, which may stand still."""
+    """A core with an address and a clock, which may pause."""
 
     def __init__(self, world: GossipWorld, local: Member, cluster_id: str) -> None:
         self.world = world
@@ -95,7 +95,7 @@ class SimMember:
         self.is_paused = False
         self.is_stopped = False
         self.excused_until = 0
-        """Until when it may be taken for dead: it stood still or was cut off."""
+        """Until when it may be taken for dead: it paused or was cut off."""
         self.seen: dict[str, Precedence] = {}
         """By node id: the latest rank and incarnation that it knew."""
         config = world.config_of(cluster_id)
@@ -253,7 +253,7 @@ class GossipWorld:
         self.crash(node)
 
     def pause(self, node: SimMember, ms: int) -> None:
-        self.note(f"{node.node_id} stands still for {ms} ms")
+        self.note(f"{node.node_id} pauses for {ms} ms")
         node.is_paused = True
         if ms > FORGIVEN_PAUSE_MS:
             node.excused_until = max(node.excused_until, self.now + ms + 10_000)

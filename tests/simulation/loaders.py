@@ -146,7 +146,7 @@ class Caller:
         return done[0] if done else None
 
     async def _on(self, node: SimNode, work: Coroutine[Any, Any, T]) -> T | None:
-        """What the node's work comes to; None when the node goes, stands still or errs before it is done."""
+        """What the node's work comes to; None when the node goes, pauses or errs before it is done."""
         task = node.spawn(work)
         done, _ = await asyncio.wait((task,), timeout=PATIENCE_SECONDS)
         assert done or node.process.is_suspended, f"{node.node_id} gave no answer"

@@ -4,7 +4,7 @@
 
 cold     all machines start within two seconds; only as the first event
 term     a term that changes nothing
-stall    a node stands still for a second
+stall    a node pauses for a second
 crash    a node is killed, and starts again after two seconds
 roll     --restarts machines restart, one after the other
 machine  a machine vanishes with its workers
@@ -80,7 +80,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("events", nargs="*", metavar="EVENT", default=["term", "stall", "crash"])
     parser.add_argument("--other", type=Path, help="build/compiled of another checkout")
-    parser.add_argument("--disks", action="store_true", help="votes are saved, and restarts keep their place")
+    parser.add_argument("--disks", action="store_true", help="votes are saved, and restarts are graceful")
     for name in ("machines", "workers", "zones", "restarts", "seconds", "timeout", "seed"):
         parser.add_argument(f"--{name}", type=int, default=getattr(Plan(100), name))
     options = vars(parser.parse_args())

@@ -135,7 +135,7 @@ def detection(seed: int) -> None:
 
 
 def tradeoff(seed: int) -> None:
-    """Detection against patience: 100 nodes with 1 % loss, of whom now and then one stands still."""
+    """Detection against patience: 100 nodes with 1 % loss, of whom now and then one pauses."""
     print("  suspicion_ms  known p50    p99   pauses taken for deaths, by their length")
     for suspicion_ms in (1_000, 2_000, 3_000, 3_500, 4_000, 5_000, 7_000):
         config = replace(MembershipConfig(), suspicion_ms=suspicion_ms)

@@ -115,7 +115,7 @@ class Story:
             await self._together(nemesis.change_ring, faults)
 
     async def absences(self) -> None:
-        """Nodes stand still, lose their network or restart, each as soon as the last one is ready."""
+        """Nodes pause, lose their network or restart, each as soon as the last one is ready."""
         nemesis = self._nemesis
         for _ in range(3):
             await self._random.choice((nemesis.stall, nemesis.outage, nemesis.restart))(

@@ -1,4 +1,4 @@
-"""A node that stands still or restarts keeps its place, and returns by what it has missed."""
+"""Rebalancing waits for a node that pauses or restarts, which then gets only what it has missed."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_machines_that_are_away_in_turn_cause_no_full_handoff(
 
 
 @absences
-def test_an_absentee_has_no_vote_and_only_unchanged_default_entries_have_one_copy(away: Absence) -> None:
+def test_an_absent_node_has_no_vote_and_only_unchanged_default_entries_have_one_copy(away: Absence) -> None:
     async def story(site: Site) -> None:
         async with away(site, "n3"):
             assert all("n3" not in dict(each.voters[-1]) for each in site.configuration.placements.values())
@@ -112,8 +112,8 @@ def test_a_former_stand_ins_results_for_retries_remove_no_entry() -> None:
             await site.host.node.forwarder.execute(writes, timeout_ms=1_000)
             site.allowed |= {key: {b"new"} for key in ITEMS}
         await site.settle()
-        stand_in = site.node("n1").shard
-        assert not all(map(stand_in.holds, stand_in.completions.histories))
+        temporary_replica = site.node("n1").shard
+        assert not all(map(temporary_replica.holds, temporary_replica.completions.histories))
         async with site.stopped("n3"):
             site.crash("n2")
         await site.settle()
@@ -124,7 +124,7 @@ def test_a_former_stand_ins_results_for_retries_remove_no_entry() -> None:
 
 def test_entries_are_given_back_to_a_primary_that_is_slow_to_drop_its_outdated_ones() -> None:
     async def story(site: Site) -> None:
-        site.node("n2").handoff._is_paused = lambda: True  # So no stand-in can take over.
+        site.node("n2").handoff._is_paused = lambda: True  # So no temporary replica can take over.
         before = deepcopy(site.allowed)
         async with site.paused("n3"):
             site.crash("n2")
@@ -167,11 +167,11 @@ def test_a_deletion_overtakes_an_entry_that_is_given_back() -> None:
 def test_the_wait_for_a_silent_node_ends(event: str) -> None:
     async def story(site: Site) -> None:
         async with site.paused("n3"):
-            assert site.configuration.keeps_places
+            assert site.configuration.delays_rebalancing
             match event:
                 case "time":
                     await asyncio.sleep(17)
-                    assert site.configuration.keeps_places
+                    assert site.configuration.delays_rebalancing
                 case "crash":
                     site.crash("n3")
                 case "overflow":
@@ -183,7 +183,7 @@ def test_the_wait_for_a_silent_node_ends(event: str) -> None:
                     site.world.start("n5")
                 case "drain":
                     await site.stop("n4")
-            await site.until(lambda: not site.configuration.reservation, 3)
+            await site.until(lambda: not site.configuration.rebalancing_delay, 3)
             await site.change()
         await site.settle()
         assert not await site.lost()
@@ -195,9 +195,9 @@ def test_scaling_down_one_node_after_the_other_loses_nothing() -> None:
     async def story(site: Site) -> None:
         for node_id in ("n5", "n4", "n3"):
             await site.stop(node_id)
-        assert site.configuration.keeps_places
+        assert site.configuration.delays_rebalancing
         await asyncio.sleep(RESTART_SECONDS + 1)
-        assert not site.configuration.keeps_places
+        assert not site.configuration.delays_rebalancing
         await site.settle()
         assert not await site.lost()
 
@@ -242,7 +242,7 @@ def test_a_node_that_returns_with_a_wrong_clock_changes_no_time_to_live(step_ms:
 
 
 @pytest.mark.simulation
-def test_a_flush_that_has_ended_long_ago_covers_an_absentee() -> None:
+def test_a_flush_that_has_ended_long_ago_covers_an_absent_node() -> None:
     async def story(site: Site) -> None:
         site.world.restart_ms = 3_600_000
         async with site.stopped("n3"):

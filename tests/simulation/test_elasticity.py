@@ -1,4 +1,4 @@
-"""Whole clusters whose nodes come, go, crash and stand still, beside a model.
+"""Whole clusters whose nodes come, go, crash and pause, beside a model.
 
 A failing seed replays with `pytest tests/simulation/test_elasticity.py -k 'KIND and SEED'`; its course of
 events is printed.

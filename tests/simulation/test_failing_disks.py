@@ -232,7 +232,7 @@ def test_a_node_with_a_slow_disk_coordinates_but_lags_until_it_has_saved_its_ran
         node.shard.disk.journal.is_slow = False
         await asyncio.sleep(2)
         assert node.ownership.joined
-        assert node.node_id in node.progress().owed
+        assert node.node_id in node.progress().hint_recipients
         world.disks.hung.clear()
         await world.until_whole(10)
 

@@ -76,7 +76,7 @@ async def until(time: float) -> None:
     await asyncio.sleep(time - now())
 
 
-async def check_ramp(world: World, began: float, seconds: int, keys: Sequence[str] = KEYS) -> None:
+async def check_flush(world: World, began: float, seconds: int, keys: Sequence[str] = KEYS) -> None:
     """Checks that the entries go evenly from now on, that none returns, and that no copy is left."""
     left = set(keys)
     while (remaining := began + seconds - now()) > 0:
@@ -99,7 +99,7 @@ def test_entries_go_evenly(schedule_bytes: int, monkeypatch: pytest.MonkeyPatch)
         await until(began + 10)
         copies = [sum(host.node.shard.holds(key) for host in world.nodes.values()) for key in KEYS]
         assert copies.count(1) < len(KEYS) / 50  # The replicas agree on each key's moment.
-        await check_ramp(world, began, 20)
+        await check_flush(world, began, 20)
 
     simulate(story)
 
@@ -121,7 +121,7 @@ def test_later_writes_and_other_prefixes_survive() -> None:
 def test_a_tag_covers_only_its_entries() -> None:
     async def story(world: World) -> None:
         await write(world, KEYS[:300], tags=("a", "b"))
-        await check_ramp(world, await flush(world, 10, "b", RangeKind.TAG), 10, KEYS[:300])
+        await check_flush(world, await flush(world, 10, "b", RangeKind.TAG), 10, KEYS[:300])
         assert await hits(world) == set(KEYS[300:])
 
     simulate(story)
@@ -139,7 +139,7 @@ def test_touches_and_edits_do_not_escape(seconds: int) -> None:
         await asyncio.gather(
             *(call(world, "n3", Set(key, b"2", tags=("new",), if_present=True)) for key in KEYS)
         )
-        await check_ramp(world, began, seconds)
+        await check_flush(world, began, seconds)
 
     simulate(story)
 
@@ -154,7 +154,7 @@ def test_a_load_that_began_earlier_goes_too() -> None:
             Set(key, b"old", lease_token=read.lease.token) for key, read in zip(keys, reads, strict=True)
         ]
         await asyncio.gather(*(call(world, "n1", load) for load in loads))
-        await check_ramp(world, began, 10, keys)
+        await check_flush(world, began, 10, keys)
 
     simulate(story)
 
@@ -187,7 +187,7 @@ def test_watchers_hear_of_each_entry_and_of_the_end() -> None:
 
 @pytest.mark.parametrize("clock_step_ms", [-5 * HOUR_MS, pytest.param(5 * HOUR_MS, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("event", ["crash", "restart", "join", "replace all"])
-def test_the_ramp_goes_on_while_nodes_change(event: str, clock_step_ms: int) -> None:
+def test_the_flush_goes_on_while_nodes_change(event: str, clock_step_ms: int) -> None:
     async def story(world: World) -> None:
         began = await flush(world, 100)
         await until(began + 20)
@@ -200,7 +200,7 @@ def test_the_ramp_goes_on_while_nodes_change(event: str, clock_step_ms: int) -> 
         for node_id in ("n1", "n2", "n3") if event == "replace all" else ():
             await world.drain(world.nodes[node_id])
         assert now() < began + 60
-        await check_ramp(world, began, 100)
+        await check_flush(world, began, 100)
 
     simulate(story)
 
@@ -208,7 +208,7 @@ def test_the_ramp_goes_on_while_nodes_change(event: str, clock_step_ms: int) -> 
 @pytest.mark.parametrize(
     "down_seconds", [pytest.param(5, marks=pytest.mark.soak), 100, 2 * RANGE_TOMBSTONE_MS // 1_000]
 )
-def test_the_ramp_survives_a_restart_of_all_nodes(down_seconds: int) -> None:
+def test_the_flush_survives_a_restart_of_all_nodes(down_seconds: int) -> None:
     async def restart(world: World, seconds: int) -> None:
         await asyncio.gather(*map(world.drain, list(world.nodes.values())))
         await asyncio.sleep(seconds)
@@ -226,7 +226,7 @@ def test_the_ramp_survives_a_restart_of_all_nodes(down_seconds: int) -> None:
         restored = {key for host in world.nodes.values() for key in KEYS if host.node.shard.holds(key)}
         assert len(restored) / len(KEYS) == ABOUT(1 - due)
         await world.until_whole(30)
-        await check_ramp(world, began, 100)
+        await check_flush(world, began, 100)
         await restart(world, 1)
         await world.until_whole(30)
         assert await hits(world, [*KEYS, "later"]) == {"later"}
@@ -255,7 +255,7 @@ def test_an_excluded_node_has_not_caught_up_while_it_holds_overdue_entries(secon
         await world.until_whole(30)
         assert reports[0] == (False, held)
         world.crash("n1")
-        await check_ramp(world, began, seconds)
+        await check_flush(world, began, seconds)
 
     simulate(story)
 
@@ -314,7 +314,7 @@ def test_journaled_and_strict_entries_go_at_once(kind: RangeKind) -> None:
         began = await flush(world, 20, "t" if kind is RangeKind.TAG else "", kind)
         assert not await hits(world, durable)
         await write(world, durable, tags=("t",))
-        await check_ramp(world, began, 20)
+        await check_flush(world, began, 20)
         assert await hits(world, durable) == set(durable)
 
     simulate(story, namespaces=MIXED)
@@ -396,7 +396,7 @@ def test_another_region_flushes_its_replicated_namespaces_gradually(kind: RangeK
         await write(eu, ["page:later"], tags=("t",))
         await asyncio.sleep(1)
         assert [len(each.nodes["n2"].node.flusher.remaining_ms()) for each in (eu, us)] == [1, 1]
-        await asyncio.gather(check_ramp(eu, began, 60), check_ramp(us, began + 0.5, 60))
+        await asyncio.gather(check_flush(eu, began, 60), check_flush(us, began + 0.5, 60))
         assert await hits(us, ["local:1", "page:later"]) == {"local:1", "page:later"}
 
     simulate_regions(story)

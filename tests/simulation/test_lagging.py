@@ -51,7 +51,7 @@ def held(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     return held
 
 
-def test_a_node_recovers_while_another_is_owed_hints_or_is_excluded(held: set[str]) -> None:
+def test_a_node_recovers_while_another_has_pending_hints_or_is_excluded(held: set[str]) -> None:
     async def story(world: World) -> None:
         slow, quick = key_of(world, "n2", "n1"), key_of(world, "n3", "n1")
         held.update((slow, quick))
@@ -94,14 +94,15 @@ async def leave(world: World) -> None:
     assert "n6" not in current(world).records
 
 
-async def step_aside(world: World) -> None:
+async def begin_graceful_restart(world: World) -> None:
     world.restart_ms = 60_000
     await leave(world)
     assert "n6" in current(world).away
 
 
 @pytest.mark.parametrize(
-    "change", [join, *(pytest.param(each, marks=pytest.mark.slow) for each in (leave, step_aside))]
+    "change",
+    [join, *(pytest.param(each, marks=pytest.mark.slow) for each in (leave, begin_graceful_restart))],
 )
 def test_the_ring_changes_although_two_nodes_lag_at_all_times(
     change: Callable[[World], Awaitable[None]], held: set[str]

@@ -75,7 +75,7 @@ class Visitors:
             await asyncio.gather(self.visit(), asyncio.sleep(0.5))
 
     async def stay_through_pause(self, node_id: str, lag_seconds: float) -> None:
-        """The node stands still for two seconds, and then takes that long to catch up."""
+        """The node pauses for two seconds, and then takes that long to catch up."""
         world = self._site.world
         world.lag_seconds = lambda _: lag_seconds
         await asyncio.gather(world.stand_still(world.nodes[node_id], 2), self.stay(3 + lag_seconds))
@@ -130,12 +130,12 @@ async def fill_until_sole_copies(site: Site) -> str:
     return max(counts, key=counts.__getitem__)
 
 
-def test_a_node_that_steps_aside_hands_over_what_only_it_has_so_that_a_scan_costs_nothing() -> None:
+def test_a_node_that_restarts_gracefully_hands_over_what_only_it_has_so_that_a_scan_costs_nothing() -> None:
     async def story(site: Site) -> None:
         site.world.stated_entries = 0
         node_id, before = await fill_until_sole_copies(site), served(site)
         async with site.stopped(node_id):
-            assert site.configuration.keeps_places
+            assert site.configuration.delays_rebalancing
             assert {
                 key async for keys in pages(site.world, "Scan", "", site.host.node_id) for key in keys
             } == before
@@ -161,7 +161,7 @@ def test_sole_copies_are_handed_over_after_slow_earlier_steps() -> None:
         node_id, before = await fill_until_sole_copies(site), served(site)
         delay_handoff(site.node(node_id), 20)
         await site.stop(node_id)
-        assert site.configuration.keeps_places
+        assert site.configuration.delays_rebalancing
         assert served(site) == before
 
     maintain(story)
@@ -178,14 +178,14 @@ def test_a_copy_that_was_dropped_since_the_last_sweep_is_handed_over() -> None:
         replica.discard(keys[0])
         replica.count_dropped_copies(1)
         await site.stop("n1")
-        assert site.configuration.keeps_places
+        assert site.configuration.delays_rebalancing
         assert replica.holds(keys[0])
 
     on_site(story)
 
 
 @pytest.mark.parametrize("delay", [0, 50])
-def test_sole_copies_do_not_take_the_time_for_stepping_aside(delay: float) -> None:
+def test_sole_copies_do_not_take_the_time_for_a_graceful_restart(delay: float) -> None:
     async def story(site: Site) -> None:
         node = site.node(node_id := await fill_until_sole_copies(site))
         delay_handoff(node, delay)
@@ -198,7 +198,7 @@ def test_sole_copies_do_not_take_the_time_for_stepping_aside(delay: float) -> No
 
         with patch.object(node.handoff._transfer, "send_missing", fail_for_pages):
             await site.stop(node_id)
-        assert node.has_stepped_aside
+        assert node.restarts_gracefully
 
     maintain(story)
 
@@ -284,7 +284,7 @@ def test_a_stand_in_keeps_what_was_written_since_the_owner_fell_silent() -> None
         pause = asyncio.create_task(site.world.stand_still(site.world.nodes["n3"], 999))
         await asyncio.sleep(1)
         await site.write(ITEMS)
-        await site.until(lambda: (found := site.configuration.reservation) and found.is_replicated)
+        await site.until(lambda: (found := site.configuration.rebalancing_delay) and found.is_replicated)
         await site.until(lambda: not site.configuration.is_moving)
         site.crash("n2")
         assert not await site.lost([*ITEMS, *JOBS])

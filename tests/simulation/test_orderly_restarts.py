@@ -99,7 +99,7 @@ async def start(site: Site, node_ids: Sequence[str], pause: float = 0) -> None:
 async def miss_a_round(
     site: Site, stopping: Sequence[str], *, in_turn: bool = False, seconds: float = 60
 ) -> None:
-    """The nodes acknowledge round "a" and stop, while the others stand still. Those then serve round "b"."""
+    """The nodes acknowledge round "a" and stop, while the others pause. Those then serve round "b"."""
     await prepare(site)
     others = sorted(site.world.nodes.keys() - stopping)
     async with standing_still(site, *others):

@@ -142,7 +142,7 @@ def test_a_scan_drops_only_orphans_with_its_prefix(listing: str) -> None:
 
 @pytest.mark.parametrize("listing", ["Scan", "SCAN"])
 @pytest.mark.parametrize("is_returning", [False, True])
-def test_a_deletion_covers_the_entries_that_only_an_absentee_has(listing: str, is_returning: bool) -> None:
+def test_a_deletion_covers_the_entries_that_only_an_absent_node_has(listing: str, is_returning: bool) -> None:
     async def story(site: Site) -> None:
         await site.write(PRICES)
         async with site.stopped("n3"):
@@ -178,7 +178,7 @@ def test_a_deletion_covers_the_keys_whose_holders_are_both_away(seconds: int) ->
     on_site(story)
 
 
-def test_a_read_only_or_an_abandoned_scan_gives_up_no_entry_of_an_absentee() -> None:
+def test_a_read_only_or_an_abandoned_scan_gives_up_no_entry_of_an_absent_node() -> None:
     async def story(site: Site) -> None:
         async with site.stopped("n3"):
             site.crash("n2")

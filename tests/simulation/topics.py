@@ -12,7 +12,7 @@ from cacheservice.errors import CacheServiceError, OutcomeUnknown
 from cacheservice.node.node import Node
 from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition
 from cacheservice.node.pubsub.topics import Topics
-from cacheservice.node.pubsub.transport import Interest, Step
+from cacheservice.node.pubsub.transport import Interest, MoveStep
 from tests.simulation.world import SimNode, World
 
 T = TypeVar("T")
@@ -83,7 +83,7 @@ class SimTransport:
     ) -> None:
         await self._ask(node_id, timeout_ms, lambda topics: topics.primary.take_over(positions))
 
-    async def announce(self, node_id: str, ring_epoch: int, step: Step, *, timeout_ms: int) -> None:
+    async def announce(self, node_id: str, ring_epoch: int, step: MoveStep, *, timeout_ms: int) -> None:
         name = self._node.node_id
         await self._ask(node_id, timeout_ms, lambda topics: topics.moves.announced(name, ring_epoch, step))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -31,3 +32,11 @@ def test_tests_of_the_client_and_the_front_ends_use_no_private_attribute() -> No
     ]
     assert paths
     assert not [f"{path}: {name}" for path in paths for name in PRIVATE.findall(path.read_text())]
+
+
+def test_no_two_classes_of_the_node_share_a_name(pytestconfig: pytest.Config) -> None:
+    package = pytestconfig.rootpath / "cacheservice"
+    paths = [package / "origin.py", *(package / "node").rglob("*.py")]
+    names = Counter(name for path in paths for name in re.findall(r"(?m)^class (\w+)", path.read_text()))
+    assert names["Node"]
+    assert not [name for name, count in names.items() if count > 1]

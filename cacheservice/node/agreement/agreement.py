@@ -183,7 +183,7 @@ class Agreement:
             or not self.absences.excluded_since.keys().isdisjoint(
                 self.absences.dead() | self.absences.overdue()
             )
-            or self.absences.reservation_left_ms() == 0
+            or self.absences.delay_left_ms() == 0
             or may_advance(current, self._node_id, progress)
         )
 
@@ -368,9 +368,15 @@ class Agreement:
     def _adopt(self, configuration: Configuration) -> None:
         ownership = self._ownership
         before, joined = ownership.configuration, configuration.joined(self._node_id, self.process)
-        if before.reservation is not None and before.keeps_places and not configuration.is_partial:
-            absentees = ", ".join(sorted(before.reservation.absentees))
-            _log.info("no longer keeping the place of %s: %s", absentees, self._why_replaced(configuration))
+        if (
+            before.rebalancing_delay is not None
+            and before.delays_rebalancing
+            and not configuration.is_partial
+        ):
+            absent_nodes = ", ".join(sorted(before.rebalancing_delay.absent_nodes))
+            _log.info(
+                "no longer delaying rebalancing for %s: %s", absent_nodes, self._why_replaced(configuration)
+            )
         is_unbroken = joined > 0 and joined == ownership.joined
         self._vote = self._vote._replace(promised=max(self._vote.promised, configuration.term))
         self.absences.term_began(before, configuration, is_unbroken=is_unbroken)
@@ -398,9 +404,9 @@ class Agreement:
             self.turns.request()  # Strict namespaces may begin now.
 
     def _why_replaced(self, after: Configuration) -> str:
-        """Says, as far as this node can tell, why the next configuration no longer keeps any places."""
-        before, left_ms = self._ownership.configuration, self.absences.reservation_left_ms()
-        if after.reservation is not None:
+        """Says, as far as this node can tell, why the next configuration no longer delays rebalancing."""
+        before, left_ms = self._ownership.configuration, self.absences.delay_left_ms()
+        if after.rebalancing_delay is not None:
             return "another node is lost. Its unchanged entries still count if it returns in time"
         if self._replication.progress().dropped_hints:
             return "this node cannot list all that it has missed"

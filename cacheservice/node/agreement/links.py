@@ -62,7 +62,7 @@ class Links:
         self._tasks = Tasks()
 
     def tick(self, now: int) -> bool:
-        """Must be called every HEARTBEAT_MS. Returns whether this process has just stood still."""
+        """Must be called every HEARTBEAT_MS. Returns whether this process has just paused."""
         if now - self._ticked_at > HEARTBEAT_MS + STALL_MS:
             self._stalled_until = now
         self._ticked_at = now

@@ -162,8 +162,8 @@ class Proposer:
             self._absences.has_waited_enough(),
             lacks_seeds=not self._seeds.are_met,
             min_members=self._ownership.min_members,
-            expired_reservation=self._ownership.configuration.reserved_since
-            if self._absences.reservation_left_ms() == 0
+            expired_delay=self._ownership.configuration.delayed_since
+            if self._absences.delay_left_ms() == 0
             else 0,
         )
 

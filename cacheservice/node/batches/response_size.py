@@ -7,7 +7,7 @@ from typing import Final
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError
 from cacheservice.limits import DEFAULT_POP_BYTES, MAX_POP_BYTES
-from cacheservice.node.collections.tree import Node, offset_of
+from cacheservice.node.collections.tree import Subtree, offset_of
 from cacheservice.node.operations import (
     CollectionRead,
     GetResult,
@@ -65,7 +65,7 @@ def check_recorded(operation: Operation, size: int) -> None:
         raise too_large()
 
 
-def popped_bytes(pop: WriteCollection, rows: Node) -> int:
+def popped_bytes(pop: WriteCollection, rows: Subtree) -> int:
     """Returns approximately how many bytes a pop would take from the rows of a large list."""
     count = min(int(pop.request.count) or 1, rows.count)
     if pop.request.at_front:

@@ -17,7 +17,7 @@ PATIENCE_MS = 15_000
 
 
 class Absences:
-    """The times of excluded nodes, of absentees (delayed_rebalancing.py), and of a missing majority."""
+    """The times of excluded nodes, of absent nodes (delayed_rebalancing.py), and of a missing majority."""
 
     def __init__(self, clock: Clock, peers: Peers, ownership: Ownership) -> None:
         self.excluded_since: dict[str, int] = {}
@@ -36,7 +36,7 @@ class Absences:
         now, excluded = self._clock.now_ms(), sorted(current.records.keys() - current.members)
         self.excluded_since = {node_id: self.excluded_since.get(node_id, now) for node_id in excluded}
         self._aware.intersection_update(excluded if is_unbroken else ())
-        known = self._away_since if current.reserved_since == before.reserved_since else {}
+        known = self._away_since if current.delayed_since == before.delayed_since else {}
         self._away_since = {node_id: known.get(node_id, now) for node_id in current.away}
         if not current.volatile.is_contested:
             self._clients_seen = None
@@ -61,7 +61,7 @@ class Absences:
         overdue = {each for each, since in self.excluded_since.items() if now - since >= OVERDUE_MS}
         if self.has_waited_enough():
             overdue |= self._peers.unreachable.keys()
-        restart_ms = 0 if current.keeps_places else RESTART_MS  # Stand-ins have the retained entries.
+        restart_ms = 0 if current.delays_rebalancing else RESTART_MS  # Others have the retained entries.
         ended = {
             node_id
             for node_id, since in self.excluded_since.items()
@@ -73,21 +73,23 @@ class Absences:
             overdue |= ended & current.awaited_holders[Guarantee.VOLATILE]
         return frozenset(overdue)
 
-    # Absentees.
+    # Absent nodes.
 
     def away_ms(self) -> dict[str, int]:
         return {each: self._clock.now_ms() - since for each, since in self._away_since.items()}
 
-    def reservation_left_ms(self) -> int | None:
-        """Returns the time for which absentees are still waited for; None if none is away."""
+    def delay_left_ms(self) -> int | None:
+        """Returns the time for which absent nodes are still waited for; None if none is away."""
         current = self._ownership.configuration
-        if current.reservation is None or not current.away:
+        if current.rebalancing_delay is None or not current.away:
             return None
-        for node_id, absentee in current.away.items():
-            lifeline = self._peers.lifelines.get((node_id, absentee.disk))
-            if lifeline and lifeline.has_ended and not absentee.is_restarting:
+        for node_id, absent_node in current.away.items():
+            lifeline = self._peers.lifelines.get((node_id, absent_node.disk))
+            if lifeline and lifeline.has_ended and not absent_node.is_restarting:
                 return 0
-        return max(0, min(self._away_since.values()) + current.reservation.wait_ms - self._clock.now_ms())
+        return max(
+            0, min(self._away_since.values()) + current.rebalancing_delay.wait_ms - self._clock.now_ms()
+        )
 
     # A missing majority.
 

@@ -118,7 +118,7 @@ class Facts:
     has_read_lease: bool = True
     has_quorum: bool = True
     patience_left_ms: int | None = None
-    reservation_left_seconds: int = 0
+    delay_left_seconds: int = 0
     min_members: int = 0
     has_too_few_members: bool = False
     unreachable: frozenset[str] = frozenset()
@@ -401,11 +401,11 @@ def _awaited(facts: Facts) -> Problem:
     away, placed = facts.configuration.away, facts.configuration.volatile
     is_restart = all(each.is_restarting for each in away.values())
     verbs = ("restarts", "restart") if is_restart else ("is away", "are away")
-    if not facts.configuration.keeps_places:
+    if not facts.configuration.delays_rebalancing:
         return Problem(
             Cause.AWAITED,
             f"{_subject(away, *verbs)}, and may have the only copies of some default entries, which miss",
-            f"bring {format_names(away)} back within {facts.reservation_left_seconds} s; stop no other node",
+            f"bring {format_names(away)} back within {facts.delay_left_seconds} s; stop no other node",
         )
     ring = shared_ring(placed.ring)
     # A sample, because a walk of the whole ring takes long with many members.
@@ -415,7 +415,7 @@ def _awaited(facts: Facts) -> Problem:
     return Problem(
         Cause.AWAITED,
         f"{_subject(away, *verbs)}, and meanwhile about {share:.0%} of the default entries have {copies}",
-        f"wait, and stop no other node: new copies are made in {facts.reservation_left_seconds} s, "
+        f"wait, and stop no other node: new copies are made in {facts.delay_left_seconds} s, "
         f"or at once after `cacheservice forget {' '.join(sorted(away))}`",
     )
 
@@ -425,7 +425,7 @@ def _waiting(facts: Facts) -> Iterator[Problem]:
         yield Problem(
             Cause.INVALIDATIONS,
             f"{facts.node_id} waits for journaled, strict or noeviction entries: "
-            "it gets more invalidations that may cover them than its fences can remember",
+            "it gets more invalidations that may cover them than it can remember",
             "pause the invalidations until it has caught up, or raise max_memory",
         )
     elif facts.not_ready:

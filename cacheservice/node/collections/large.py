@@ -27,8 +27,8 @@ from cacheservice.limits import MAX_EDITED_ELEMENTS, MAX_ELEMENTS_AT_ONCE
 from cacheservice.node.collections.encoding import HASH, HEADER, LARGE
 from cacheservice.node.collections.tree import (
     EMPTY,
-    Node,
     Splice,
+    Subtree,
     count_rows,
     decode_rows,
     offset_of,
@@ -113,7 +113,7 @@ class Large:
 
     __slots__ = ("base", "kind", "last", "order", "pending_bytes", "replaces", "revision", "rows")
 
-    def __init__(self, kind: int, rows: Node = EMPTY, order: Node = EMPTY, revision: int = 0) -> None:
+    def __init__(self, kind: int, rows: Subtree = EMPTY, order: Subtree = EMPTY, revision: int = 0) -> None:
         self.kind = kind
         self.rows = rows
         self.order = order
@@ -132,7 +132,7 @@ class Large:
         """Approximate memory in bytes."""
         return self.rows.memory + self.order.memory
 
-    def tree(self, number: int) -> Node:
+    def tree(self, number: int) -> Subtree:
         return self.rows if number == ROWS else self.order
 
     def edited(self, rows: list[Splice], order: list[Splice]) -> Large:
@@ -199,7 +199,7 @@ def large_in(packed: bytes) -> Large | None:
     return contents
 
 
-def _inverse(tree: Node, splices: list[Splice]) -> list[Splice] | None:
+def _inverse(tree: Subtree, splices: list[Splice]) -> list[Splice] | None:
     undo: list[Splice] = []
     shift = removed = size = 0
     for start, stop, rows in splices:
@@ -399,7 +399,7 @@ def without_deltas(packed: bytes, start: int) -> bytes:
 # Bounds on the work of one operation.
 
 
-def read_rows(tree: Node, start: int, stop: int, max_bytes: int) -> tuple[list[bytes], list[bytes]]:
+def read_rows(tree: Subtree, start: int, stop: int, max_bytes: int) -> tuple[list[bytes], list[bytes]]:
     """Returns the keys and values of a range of rows. Raises CollectionTooLarge if they are too many."""
     if stop - start > MAX_ELEMENTS_AT_ONCE:
         raise too_much_to_read(f"{stop - start:,} elements", f"{MAX_ELEMENTS_AT_ONCE:,}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from cacheservice.node.collections.large import Large, large_in
-from cacheservice.node.collections.tree import Node
+from cacheservice.node.collections.tree import Subtree
 from cacheservice.store import PartitionedStore, Store
 from cacheservice.store.store import sort_freed_memory
 
@@ -23,7 +23,7 @@ class LazyFree:
         self._held: dict[str, Large] = {}
         self._unchecked: list[str] = []
         """The held keys that the current round has not looked up in the store yet."""
-        self._unfreed: list[Node] = []
+        self._unfreed: list[Subtree] = []
 
     def stored(self, key: str, large: Large, base: int) -> None:
         """Records a key's new contents, which derive from the revision `base`."""

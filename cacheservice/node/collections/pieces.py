@@ -7,8 +7,8 @@ from cacheservice.node.collections.forms import to_large
 from cacheservice.node.collections.hashes import TIME_BYTES
 from cacheservice.node.collections.large import Large
 from cacheservice.node.collections.tree import (
-    Node,
     Splice,
+    Subtree,
     decode_rows,
     encode_row,
     find,
@@ -19,7 +19,7 @@ from cacheservice.node.collections.tree import (
 )
 
 
-def end_of_piece(tree: Node, start: int, max_rows: int, max_bytes: int) -> int:
+def end_of_piece(tree: Subtree, start: int, max_rows: int, max_bytes: int) -> int:
     """Returns the rank after the rows from `start` on that are within both bounds. The first always is."""
     limit = offset_of(tree, start) + max_bytes
     stop = tree.count if limit >= tree.size else rank_at(tree, limit + 1) - 1
@@ -59,7 +59,7 @@ def _order_keys(kind: int, run: bytes) -> list[bytes]:
     raise ValueError(f"unknown kind of collection: {kind}")
 
 
-def _updates(tree: Node, values: dict[bytes, bytes | None]) -> list[Splice]:
+def _updates(tree: Subtree, values: dict[bytes, bytes | None]) -> list[Splice]:
     """Like `updates`, but with two lookups in all if the keys are new neighbours, as from sorted input."""
     if not values:
         return []

@@ -41,13 +41,13 @@ Splice: TypeAlias = tuple[int, int, bytes]
 
 
 @mypyc_attr(acyclic=True)  # The garbage collector need not visit a million leaves.
-class Node:
+class Subtree:
     """The root of a subtree. Immutable. Only the root of an empty tree has no rows."""
 
     __slots__ = ("children", "count", "data", "first", "memory", "size")
 
     def __init__(
-        self, data: bytes, children: list[Node], first: bytes, count: int, size: int, memory: int
+        self, data: bytes, children: list[Subtree], first: bytes, count: int, size: int, memory: int
     ) -> None:
         self.data = data
         """The rows of a leaf."""
@@ -63,8 +63,8 @@ class Node:
         """Approximate memory of the subtree in bytes."""
 
 
-_NO_CHILDREN: Final[list[Node]] = []
-EMPTY: Final = Node(b"", _NO_CHILDREN, b"", 0, 0, 0)
+_NO_CHILDREN: Final[list[Subtree]] = []
+EMPTY: Final = Subtree(b"", _NO_CHILDREN, b"", 0, 0, 0)
 
 
 # Runs of rows.
@@ -151,7 +151,7 @@ def decode_rows(rows: bytes) -> tuple[list[bytes], list[bytes]]:
 # Reading.
 
 
-def find(node: Node, key: bytes) -> tuple[int, bytes | None]:
+def find(node: Subtree, key: bytes) -> tuple[int, bytes | None]:
     """Returns the number of rows with lesser keys, and the key's value or None. O(log n)."""
     rank, is_short = 0, len(key) < _FIRST_BYTES
     while children := node.children:
@@ -185,7 +185,7 @@ def find(node: Node, key: bytes) -> tuple[int, bytes | None]:
     return rank, None
 
 
-def _begins_after(node: Node, key: bytes) -> bool:
+def _begins_after(node: Subtree, key: bytes) -> bool:
     """Whether the node's first key is greater than `key`, although its `first` is not."""
     if not key.startswith(node.first):
         return False
@@ -195,7 +195,7 @@ def _begins_after(node: Node, key: bytes) -> bool:
     return node.data[start:value] > key
 
 
-def rows_between(node: Node, start: int, stop: int) -> bytes:
+def rows_between(node: Subtree, start: int, stop: int) -> bytes:
     """Returns the encoded rows with ranks from `start` to before `stop`. O(log n + rows returned)."""
     runs: list[bytes] = []
     if start < stop:
@@ -203,7 +203,7 @@ def rows_between(node: Node, start: int, stop: int) -> bytes:
     return b"".join(runs)
 
 
-def _collect(node: Node, start: int, stop: int, runs: list[bytes]) -> None:
+def _collect(node: Subtree, start: int, stop: int, runs: list[bytes]) -> None:
     if not node.children:
         first = _skip(node.data, 0, start)
         end = node.size if stop >= node.count else _skip(node.data, first, stop - max(start, 0))
@@ -218,7 +218,7 @@ def _collect(node: Node, start: int, stop: int, runs: list[bytes]) -> None:
         stop -= count
 
 
-def offset_of(node: Node, rank: int) -> int:
+def offset_of(node: Subtree, rank: int) -> int:
     """Returns the size in bytes of the encoded rows before `rank`. O(log n)."""
     if rank >= node.count:
         return node.size
@@ -231,7 +231,7 @@ def offset_of(node: Node, rank: int) -> int:
     return _skip(node.data, 0, rank)
 
 
-def rank_at(node: Node, offset: int) -> int:
+def rank_at(node: Subtree, offset: int) -> int:
     """Returns the number of rows that begin before the byte at `offset`. O(log n)."""
     if offset >= node.size:
         return node.count
@@ -250,7 +250,7 @@ def rank_at(node: Node, offset: int) -> int:
 # Writing.
 
 
-def updates(root: Node, values: dict[bytes, bytes | None]) -> list[Splice]:
+def updates(root: Subtree, values: dict[bytes, bytes | None]) -> list[Splice]:
     """Returns the splices that give keys these values, where None removes the key. O(log n) for each.
 
     It empties `values`, so that their memory can be reused for the rows.
@@ -276,7 +276,7 @@ def replacement(start: int, stop: int, rows: Iterable[bytes]) -> list[Splice]:
     return [(start, stop, b"")] if start < stop else splices
 
 
-def spliced(root: Node, splices: list[Splice]) -> Node:
+def spliced(root: Subtree, splices: list[Splice]) -> Subtree:
     """Returns the tree after the splices, which must ascend, not overlap, and lie within the tree.
 
     Takes O(log n) for each, however many rows it removes, and O(1) for each row that it inserts.
@@ -292,7 +292,7 @@ def spliced(root: Node, splices: list[Splice]) -> Node:
     return root
 
 
-def _spliced(node: Node, splices: list[Splice], offset: int) -> list[Node]:
+def _spliced(node: Subtree, splices: list[Splice], offset: int) -> list[Subtree]:
     """Returns the nodes that replace `node`, whose first row has the rank `offset`.
 
     The first splice may have begun in an earlier node, which then has its new rows.
@@ -325,10 +325,10 @@ def _spliced(node: Node, splices: list[Splice], offset: int) -> list[Node]:
         offset, at, next_start = end, at + len(nodes), splices[index][0]
     if is_sparse or not 0 < len(children) <= FANOUT:
         return _branches(_merged(children) if is_sparse else children)
-    return [Node(b"", children, children[0].first, count, size, memory)]
+    return [Subtree(b"", children, children[0].first, count, size, memory)]
 
 
-def _spliced_leaf(leaf: Node, splices: list[Splice], offset: int) -> list[Node]:
+def _spliced_leaf(leaf: Subtree, splices: list[Splice], offset: int) -> list[Subtree]:
     data, count, limit = leaf.data, leaf.count, LEAF_BYTES
     runs: list[bytes] = []
     at = row = added = 0
@@ -348,13 +348,13 @@ def _spliced_leaf(leaf: Node, splices: list[Splice], offset: int) -> list[Node]:
     return _leaves(b"".join(runs), count)
 
 
-def _leaves(rows: bytes, count: int) -> list[Node]:
+def _leaves(rows: bytes, count: int) -> list[Subtree]:
     """Divides rows into leaves of about equal size. A large row gets a leaf of its own."""
     limit = LEAF_BYTES
     if len(rows) <= limit or count == 1:
         return [_leaf(rows, count)] if count else []
     wanted = len(rows) // (len(rows) // limit + 1)
-    leaves: list[Node] = []
+    leaves: list[Subtree] = []
     start = at = count = 0
     while at < len(rows):
         end = _bounds(rows, at)[2]
@@ -367,13 +367,13 @@ def _leaves(rows: bytes, count: int) -> list[Node]:
     return leaves
 
 
-def _leaf(rows: bytes, count: int) -> Node:
+def _leaf(rows: bytes, count: int) -> Subtree:
     key, value, _ = _bounds(rows, 0)
     end = value if value - key < _FIRST_BYTES else key + _FIRST_BYTES
-    return Node(rows, _NO_CHILDREN, rows[key:end], count, len(rows), NODE_BYTES + len(rows) + end - key)
+    return Subtree(rows, _NO_CHILDREN, rows[key:end], count, len(rows), NODE_BYTES + len(rows) + end - key)
 
 
-def _branches(children: list[Node]) -> list[Node]:
+def _branches(children: list[Subtree]) -> list[Subtree]:
     """Divides nodes among parents, about equally."""
     total, fanout = len(children), FANOUT
     if total <= fanout:
@@ -382,21 +382,21 @@ def _branches(children: list[Node]) -> list[Node]:
     return [_branch(children[total * at // parents : total * (at + 1) // parents]) for at in range(parents)]
 
 
-def _branch(children: list[Node]) -> Node:
+def _branch(children: list[Subtree]) -> Subtree:
     count = size = 0
     memory = NODE_BYTES
     for child in children:
         count += child.count
         size += child.size
         memory += child.memory
-    return Node(b"", children, children[0].first, count, size, memory)
+    return Subtree(b"", children, children[0].first, count, size, memory)
 
 
-def _is_sparse(node: Node) -> bool:
+def _is_sparse(node: Subtree) -> bool:
     return 3 * len(node.children) <= FANOUT if node.children else 3 * node.size <= LEAF_BYTES
 
 
-def _merged(nodes: list[Node]) -> list[Node]:
+def _merged(nodes: list[Subtree]) -> list[Subtree]:
     """Merges each sparse node with a neighbour, if the two fit into one."""
     merged = [nodes[0]]
     for node in nodes[1:]:
@@ -415,7 +415,7 @@ def _merged(nodes: list[Node]) -> list[Node]:
 # Comparing.
 
 
-def unshared_memory(old: Node, new: Node) -> Iterator[int]:
+def unshared_memory(old: Subtree, new: Subtree) -> Iterator[int]:
     """Yields amounts whose sum is the memory of the nodes that only `old` has.
 
     It descends both trees level by level, but not into what they share. A step visits about NODES_PER_STEP.
@@ -424,8 +424,8 @@ def unshared_memory(old: Node, new: Node) -> Iterator[int]:
     ours, theirs = [old], {new}
     memory = visited = 0
     for level in range(max(old_height, new_height), -1, -1):
-        our_children: list[Node] = []
-        their_children: set[Node] = set()
+        our_children: list[Subtree] = []
+        their_children: set[Subtree] = set()
         for node in ours if level <= old_height else []:
             if node in theirs:
                 theirs.remove(node)
@@ -447,5 +447,5 @@ def unshared_memory(old: Node, new: Node) -> Iterator[int]:
     yield memory
 
 
-def _height(node: Node) -> int:
+def _height(node: Subtree) -> int:
     return 1 + _height(node.children[0]) if node.children else 0

@@ -31,7 +31,7 @@ from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.invalidation.sender import RangeTombstoneSender, Span, by_seniority
 from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.node.namespaces import Guarantee
-from cacheservice.node.rebalancing.pending_hints import Debts
+from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import Tasks
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
@@ -70,7 +70,7 @@ class CatchUp:
         ownership: Ownership,
         agreement: Agreement,
         sender: RangeTombstoneSender,
-        hints: Debts,
+        hints: PendingHints,
         apply: Callable[[Sequence[RangeTombstone]], Awaitable[None]],
     ) -> None:
         self._node_id = shard.node_id
@@ -101,7 +101,7 @@ class CatchUp:
         self._completed = asyncio.Event()
         self._removals = Tasks()
 
-    def owed(self) -> set[str]:
+    def hint_recipients(self) -> set[str]:
         """Returns the nodes that must not recover yet: this one, and any for which it may yet find hints."""
         if self._removals or self._agreement.is_lease_withheld:
             return {self._node_id, *self._ownership.configuration.lagging}
@@ -111,16 +111,16 @@ class CatchUp:
         self._since = max(self._since, tombstone.version)
 
     def resume(self, saved: Configuration) -> None:
-        """Continues the process that has stepped aside in `saved`, which it did as a complete member."""
-        self._complete_in = saved.reserved_since
+        """Continues the process that restarts gracefully in `saved`, which left as a complete member."""
+        self._complete_in = saved.delayed_since
 
     def term_began(self, before: Configuration, *, is_unbroken: bool) -> None:
         """Must be called before the sender learns of the term."""
         current = self._ownership.configuration
         if before.term:
             self._marks.append(_Mark(before.term, current.term, self._sender.settled_until()))
-        if current.reserved_since != before.reserved_since:
-            self._table.reservation_changed(is_reserved=bool(current.reservation))
+        if current.delayed_since != before.delayed_since:
+            self._table.delay_changed(is_delayed=bool(current.rebalancing_delay))
         if not self._ownership.joined:
             return
         if not is_unbroken:
@@ -259,7 +259,10 @@ class CatchUp:
             self._marks.clear()
             # A handoff that began with this node's return, or with its join, compares its entries anyway.
             is_new = current.handoff >= self._ownership.joined and not self._complete_in
-            gives_back = current.reservation is not None and self._node_id in current.reservation.absentees
+            gives_back = (
+                current.rebalancing_delay is not None
+                and self._node_id in current.rebalancing_delay.absent_nodes
+            )
             if gives_back or (current.hints_since < self._ownership.joined and not is_new):
                 self._hints.record_gap()
         if self._agreement.is_lease_withheld and (has_gap or missed.after < missed.until):

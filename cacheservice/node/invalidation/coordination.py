@@ -44,7 +44,7 @@ from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, READ_LEASE_MS
-from cacheservice.node.cluster.transport import Origin, PeerUnreachable, Transport
+from cacheservice.node.cluster.transport import BroadcastHeader, PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.invalidation.batcher import BatchResult, Invalidation, InvalidationBatcher
 from cacheservice.node.invalidation.catch_up import CatchUp, hold_all_copies
@@ -54,7 +54,7 @@ from cacheservice.node.invalidation.sweeper import Sweeper
 from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.observer import ClusterObserver
-from cacheservice.node.rebalancing.pending_hints import Debts
+from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.tombstones.tombstones import (
@@ -145,7 +145,7 @@ class Invalidations:
         clock: Clock,
         ownership: Ownership,
         agreement: Agreement,
-        hints: Debts,
+        hints: PendingHints,
         forward_timeout_ms: int,
     ) -> None:
         self.sender = RangeTombstoneSender(
@@ -606,13 +606,13 @@ class Invalidations:
         self,
         tombstones: Sequence[RangeTombstone],
         timeout_ms: int = MAX_SYNC_MS,
-        origin: Origin | None = None,
+        header: BroadcastHeader | None = None,
     ) -> Applied:
         """Applies tag and prefix invalidations from another node, which waits for `timeout_ms`.
 
         Raises NotReady for a version that this node's clock cannot follow, a slow disk, or too many sweeps.
         """
-        sweeps = await self._begin_sweeps(tombstones, origin)
+        sweeps = await self._begin_sweeps(tombstones, header)
         # A known range tombstone may still be on its way to the disk.
         durable = self._shard.disk.wait_for_range_tombstones(tombstones, MAX_SYNC_MS)
         # Clients may also still have copies of its entries.
@@ -631,17 +631,19 @@ class Invalidations:
             wait_ms = 0 if self._agreement.is_lease_withheld else self._forward_timeout_ms
             await self._sweeper.publish(sweeps, wait_ms // SWEEP_WAIT_DIVISOR)
 
-    async def _begin_sweeps(self, tombstones: Sequence[RangeTombstone], origin: Origin | None) -> list[Sweep]:
+    async def _begin_sweeps(
+        self, tombstones: Sequence[RangeTombstone], header: BroadcastHeader | None
+    ) -> list[Sweep]:
         if tombstones:
             self._sweeper.check_room(is_from_peer=True)
-        elif origin is not None:
-            self._note_origin(origin, [], [])
+        elif header is not None:
+            self._note_broadcast(header, [], [])
         sweeps: list[Sweep] = []
         for _, group in groupby(tombstones, lambda tombstone: (tombstone.kind, tombstone.version)):
             together = list(group)
             new = self._add(together)
-            if origin is not None:
-                self._note_origin(origin, together, new)
+            if header is not None:
+                self._note_broadcast(header, together, new)
             if new:
                 sweeps.append(self._sweeper.begin(new))
                 if len(sweeps) % SWEEPS_PER_STEP == 0:
@@ -650,21 +652,21 @@ class Invalidations:
                 raise NotReady("this node's clock is too far behind to apply the invalidation")
         return sweeps
 
-    def _note_origin(
-        self, origin: Origin, tombstones: list[RangeTombstone], new: list[RangeTombstone]
+    def _note_broadcast(
+        self, header: BroadcastHeader, tombstones: list[RangeTombstone], new: list[RangeTombstone]
     ) -> None:
         """Records who will bring range tombstones that were just added to the other members."""
         table = self._shard.range_tombstones
         span = Span(max(0, table.added - len(new)), table.added)
-        if origin.is_for_relay:
+        if header.is_for_relay:
             self.sender.relay(span)
             if not tombstones:  # The sender asks whether all is settled, also what this node had before.
                 self.sender.give_up_on_outsiders()
             return
         if len(new) < len(tombstones) and (serials := list(filter(None, map(table.serial, tombstones)))):
             span = Span(min(serials) - 1, max(serials))
-            self.catch_up.unsettle(origin.began_in, span.after)
-        self.sender.received(origin, span if tombstones else None)
+            self.catch_up.unsettle(header.began_in, span.after)
+        self.sender.received(header, span if tombstones else None)
 
     def _add(self, tombstones: list[RangeTombstone]) -> list[RangeTombstone]:
         """Records range tombstones, and returns the new ones."""

@@ -1,8 +1,8 @@
 """Gradual flushes: each covered entry becomes a miss at a moment that its key's hash gives.
 
 The configuration says which flushes there are (succession/flushes.py), and each node carries them out alone.
-It rejects entries whose moment has passed (`RangeTombstones.ramps`), removes those that it holds, and records
-a range tombstone at the end. Only volatile keys are covered.
+It rejects entries whose moment has passed (`RangeTombstones.running_flushes`), removes those that it holds,
+and records a range tombstone at the end. Only volatile keys are covered.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from cacheservice.node.succession.flushes import (
 from cacheservice.node.tombstones.tombstones import (
     FLUSHED_KINDS,
     RANGE_TOMBSTONE_MS,
-    Ramp,
     RangeTombstone,
+    RunningFlush,
     plain_kind,
 )
 from cacheservice.store.bounds import REMOVALS_PER_STEP
@@ -49,7 +49,7 @@ TOLERANCE_MS = 1_000
 _SEPARATOR = b"\xff"  # Not in UTF-8.
 
 
-class Schedule:
+class RemovalSchedule:
     """The keys to remove, by time slot. The store cannot list them in that order: it uses another hash."""
 
     def __init__(self, budgets: Budgets) -> None:
@@ -112,14 +112,14 @@ class Flusher:
         self._began: dict[Flush, int] = {}
         """When each agreed flush began, by `Clock.now_ms`. The keys have no `elapsed_ms`."""
         self._running: dict[Flush, None] = {}
-        self._schedule = Schedule(shard.budgets)
+        self._schedule = RemovalSchedule(shard.budgets)
         self._must_search = asyncio.Event()
         self._has_overdue = False
-        # These ramps only keep a restore from adding entries. The first term replaces them.
+        # These flushes only keep a restore from adding entries. The first term replaces them.
         now = clock.now_ms()
-        shard.range_tombstones.reset_ramps(now)
+        shard.range_tombstones.reset_flushes(now)
         for flush in estimated(agreement.vote.accepted, clock.wall_ms()):
-            shard.range_tombstones.add_ramp(_ramp(flush, now - flush.elapsed_ms))
+            shard.range_tombstones.add_flush(_running_flush(flush, now - flush.elapsed_ms))
 
     @property
     def is_behind(self) -> bool:
@@ -197,7 +197,7 @@ class Flusher:
             is_new = flush not in self._began
             if is_new:
                 self._running[flush] = None
-                self._shard.loading.invalidated(_ramp(flush, began).tombstone)
+                self._shard.loading.invalidated(_running_flush(flush, began).tombstone)
                 if (left_ms := began + flush.over_ms - now) > 0:
                     name = f"{plain_kind(flush.kind).name.lower()} {format_key(flush.pattern)}"
                     _log.info(
@@ -210,18 +210,18 @@ class Flusher:
         self._advance()
 
     def _advance(self) -> None:
-        """Lets the moments up to now pass, and replaces the ramps that have ended by range tombstones."""
+        """Lets the moments up to now pass, and replaces the flushes that have ended by range tombstones."""
         tombstones = self._shard.range_tombstones
         now = self._clock.now_ms()
-        tombstones.reset_ramps(now)
+        tombstones.reset_flushes(now)
         for flush in list(self._running):
-            ramp = _ramp(flush, self._began[flush])
-            if now < ramp.began + ramp.over_ms:
-                tombstones.add_ramp(ramp)
+            running = _running_flush(flush, self._began[flush])
+            if now < running.began + running.over_ms:
+                tombstones.add_flush(running)
                 continue
             del self._running[flush]
-            self._shard.add_range_tombstone(ramp.tombstone)
-            self._sweep([ramp.tombstone])
+            self._shard.add_range_tombstone(running.tombstone)
+            self._sweep([running.tombstone])
 
     async def run(self) -> None:
         while True:
@@ -262,7 +262,7 @@ class Flusher:
     def _note(self, key: str, packed: bytes | None, *, may_remove: bool = False) -> None:
         tombstones = self._shard.range_tombstones
         moment = None if packed is None else tombstones.moment_of(key, packed)
-        if moment is not None and may_remove and moment <= tombstones.ramped_until:
+        if moment is not None and may_remove and moment <= tombstones.flushed_until:
             self._shard.sweep_key(key, self._clock.now_ms())
         elif moment is not None:
             self._schedule.add(key, moment)
@@ -285,5 +285,7 @@ class Flusher:
         pass
 
 
-def _ramp(flush: Flush, began: int) -> Ramp:
-    return Ramp(RangeTombstone(FLUSHED_KINDS[flush.kind], flush.pattern, flush.version), began, flush.over_ms)
+def _running_flush(flush: Flush, began: int) -> RunningFlush:
+    return RunningFlush(
+        RangeTombstone(FLUSHED_KINDS[flush.kind], flush.pattern, flush.version), began, flush.over_ms
+    )

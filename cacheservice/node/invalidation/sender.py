@@ -23,7 +23,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
-from cacheservice.node.cluster.transport import Origin, PeerUnreachable, Transport
+from cacheservice.node.cluster.transport import BroadcastHeader, PeerUnreachable, Transport
 from cacheservice.node.tombstones.tombstones import Applied, RangeTombstone, RangeTombstones
 
 TOMBSTONES_PER_REQUEST = 1_000
@@ -180,35 +180,35 @@ class RangeTombstoneSender:
     def _is_settled(self, broadcast: Broadcast) -> bool:
         return broadcast.confirmed_in <= self._ownership.term and not self._lacking(broadcast)
 
-    def _origin(self, number: int = 0, began_in: int = 0) -> Origin:
+    def _header(self, number: int = 0, began_in: int = 0) -> BroadcastHeader:
         unsettled = min((each.number for each in (*self._awaited, *self._backlog)), default=self._next_number)
         own = self._peers.node_id, self._agreement.process
-        return Origin(*own, self._ownership.term, unsettled, number, began_in)
+        return BroadcastHeader(*own, self._ownership.term, unsettled, number, began_in)
 
     async def _send(
         self, broadcast: Broadcast, node_ids: list[str], tombstones: list[RangeTombstone], timeout_ms: int
     ) -> dict[str, Applied]:
-        origin = self._origin(broadcast.number, broadcast.began_in)
+        header = self._header(broadcast.number, broadcast.began_in)
         self._untold |= {each: max(broadcast.number, self._untold.get(each, 0)) for each in node_ids}
-        applied = await self._request_all(node_ids, tombstones, timeout_ms, origin)
+        applied = await self._request_all(node_ids, tombstones, timeout_ms, header)
         for node_id in applied.keys() & self._ownership.configuration.members:
             broadcast.confirmed_in = max(broadcast.confirmed_in, applied[node_id].term)
         return applied
 
     # The receiver.
 
-    def received(self, origin: Origin, span: Span | None) -> None:
+    def received(self, header: BroadcastHeader, span: Span | None) -> None:
         """Takes note of a request, whose range tombstones are within `span`."""
-        sender = origin.node_id, origin.process
+        sender = header.node_id, header.process
         receipts = self._receipts.pop(sender, [])
-        if origin.term <= self._ownership.term:  # A later term may lack members of this one.
-            receipts = [each for each in receipts if each.number >= origin.settled_below]
+        if header.term <= self._ownership.term:  # A later term may lack members of this one.
+            receipts = [each for each in receipts if each.number >= header.settled_below]
         if span is not None:
-            receipt = _Receipt(origin.number, span, self._clock.now_ms())
+            receipt = _Receipt(header.number, span, self._clock.now_ms())
             if len(receipts) == MAX_RECEIPTS:
                 last = receipts.pop()
                 receipt = last._replace(
-                    number=max(last.number, origin.number), span=span.including(last.span)
+                    number=max(last.number, header.number), span=span.including(last.span)
                 )
             receipts.append(receipt)
         if receipts:
@@ -254,18 +254,18 @@ class RangeTombstoneSender:
     async def _pass_on(self, span: Span, timeout_ms: int) -> None:
         """Sends rows to the relay. They stay this node's concern until that has settled them."""
         current = self._ownership.configuration
-        relay, origin = by_seniority(current)[0], self._origin()._replace(is_for_relay=True)
+        relay, header = by_seniority(current)[0], self._header()._replace(is_for_relay=True)
         if relay == self._peers.node_id:
             self._backlog.append(self._begin(span, is_due=True))
             self._for_relay = None
             return
         passed = span, relay, current.records[relay].joined
         for page in self._pages(span) if passed != self._passed_on else ():
-            if await self._request(relay, page, timeout_ms, origin) is None:
+            if await self._request(relay, page, timeout_ms, header) is None:
                 return
         self._passed_on = passed
-        applied = await self._request(relay, [], timeout_ms, origin)
-        is_done = applied and applied.term == origin.term and not applied.is_relaying
+        applied = await self._request(relay, [], timeout_ms, header)
+        is_done = applied and applied.term == header.term and not applied.is_relaying
         if is_done and span == self._for_relay:
             self._for_relay = self._passed_on = None
 
@@ -290,13 +290,13 @@ class RangeTombstoneSender:
 
     async def _tell_settled(self, timeout_ms: int) -> None:
         """Ends the receipts for the last broadcasts. Each broadcast does that for those before it."""
-        origin, known = self._origin(), self.processes()
+        header, known = self._header(), self.processes()
         self._untold = {each: number for each, number in self._untold.items() if each in known}
-        told = [each for each, number in self._untold.items() if number < origin.settled_below]
+        told = [each for each, number in self._untold.items() if number < header.settled_below]
         members = self._ownership.configuration.members - self._peers.unreachable.keys()
-        applied = await self._request_all([each for each in told if each in members], [], timeout_ms, origin)
+        applied = await self._request_all([each for each in told if each in members], [], timeout_ms, header)
         for node_id, each in applied.items():
-            if each.term >= origin.term and self._untold[node_id] < origin.settled_below:
+            if each.term >= header.term and self._untold[node_id] < header.settled_below:
                 del self._untold[node_id]
 
     def _pages(self, span: Span) -> Iterator[list[RangeTombstone]]:
@@ -307,19 +307,23 @@ class RangeTombstoneSender:
                 yield page
 
     async def _request_all(
-        self, node_ids: Sequence[str], tombstones: list[RangeTombstone], timeout_ms: int, origin: Origin
+        self,
+        node_ids: Sequence[str],
+        tombstones: list[RangeTombstone],
+        timeout_ms: int,
+        header: BroadcastHeader,
     ) -> dict[str, Applied]:
         results = await asyncio.gather(
-            *(self._request(each, tombstones, timeout_ms, origin) for each in node_ids)
+            *(self._request(each, tombstones, timeout_ms, header) for each in node_ids)
         )
         responses = zip(node_ids, results, strict=True)
         return {each: result for each, result in responses if result and not result.is_starting}
 
     async def _request(
-        self, node_id: str, tombstones: list[RangeTombstone], timeout_ms: int, origin: Origin
+        self, node_id: str, tombstones: list[RangeTombstone], timeout_ms: int, header: BroadcastHeader
     ) -> Applied | None:
         try:
-            return await self._transport.invalidate(node_id, tombstones, origin=origin, timeout_ms=timeout_ms)
+            return await self._transport.invalidate(node_id, tombstones, header=header, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:
             if tombstones:
                 self._peers.failed(failure, timeout_ms)

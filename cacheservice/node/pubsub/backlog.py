@@ -25,7 +25,7 @@ class MessagePosition(NamedTuple):
 
 
 NO_POSITION: Final = MessagePosition(0, 0)
-ORIGIN: Final = MessagePosition(2, 0)
+BEGINNING: Final = MessagePosition(2, 0)
 """For a pattern: before its node's first message. The epochs that nodes choose are odd."""
 END: Final = MessagePosition(4, 1)
 """For a pattern: after the last message of a node that has left the ring."""
@@ -66,7 +66,7 @@ class Delivery(NamedTuple):
 
 def lost_since(last: MessagePosition, now: MessagePosition) -> int | None:
     """Returns the number of messages between the positions `last` and `now`: None if none, 0 if unknown."""
-    if last == NO_POSITION or (last == ORIGIN and not now.sequence):
+    if last == NO_POSITION or (last == BEGINNING and not now.sequence):
         return None
     if last.epoch != now.epoch:
         return 0

@@ -8,7 +8,14 @@ from functools import partial
 from typing import Final, Protocol, TypeAlias
 
 from cacheservice.errors import CacheServiceError
-from cacheservice.node.pubsub.backlog import END, ORIGIN, DeliveryQueue, MessagePosition, Source, TopicPattern
+from cacheservice.node.pubsub.backlog import (
+    BEGINNING,
+    END,
+    DeliveryQueue,
+    MessagePosition,
+    Source,
+    TopicPattern,
+)
 from cacheservice.node.pubsub.subscriptions import Subscriber
 
 BYTES_PER_STEP: Final = 64 * 1024
@@ -66,7 +73,7 @@ class Listening:
         try:
             for source in self._sources(nodes):
                 if source not in self._held and self._listener is not None:
-                    self._add(source, [ORIGIN])
+                    self._add(source, [BEGINNING])
         except CacheServiceError as error:
             self.end(str(error))
 

@@ -1,8 +1,9 @@
 """Moves topics to their new primaries after a change of the ring, without a gap.
 
-A topic whose primary changes accepts no message until all nodes have taken three `Step`s. Each node announces
-a step to the others, and waits for theirs. The new primary continues the old one's sequence numbers, by which
-subscribers detect gaps. So if the nodes give up waiting, messages may be lost, but never silently.
+A topic whose primary changes accepts no message until all nodes have taken three `MoveStep`s. Each node
+announces a step to the others, and waits for theirs. The new primary continues the old one's sequence
+numbers, by which subscribers detect gaps. So if the nodes give up waiting, messages may be lost, but never
+silently.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.pubsub.backlog import Source
-from cacheservice.node.pubsub.transport import Step, TopicTransport
+from cacheservice.node.pubsub.transport import MoveStep, TopicTransport
 from cacheservice.ring import Ring
 
 MOVE_MS = 3_000
@@ -33,7 +34,7 @@ class Moves:
         """Whether subscriptions may go to the new primaries."""
         self._earlier: list[Ring] = []
         """The rings since the last move has ended, without the present one."""
-        self._steps: dict[str, tuple[int, Step]] = {}
+        self._steps: dict[str, tuple[int, MoveStep]] = {}
         """The last announcement of each node, with its ring's epoch."""
         self._silent: set[str] = set()
         self._peers = peers
@@ -61,7 +62,7 @@ class Moves:
         self._earlier, self.may_follow = [], True
         self._steps = {each: step for each, step in self._steps.items() if each in self._peers.view.active}
 
-    def announced(self, node_id: str, ring_epoch: int, step: Step) -> None:
+    def announced(self, node_id: str, ring_epoch: int, step: MoveStep) -> None:
         self._steps[node_id] = ring_epoch, step
 
     def takes_part(self, node_id: str) -> bool:
@@ -69,7 +70,7 @@ class Moves:
         peers = self._peers
         return node_id in peers.view.active and not (node_id in peers.unreachable or node_id in self._silent)
 
-    async def take(self, step: Step, ring: Ring) -> bool:
+    async def take(self, step: MoveStep, ring: Ring) -> bool:
         """Announces a step, and waits until the others have taken it. Returns False if `until` gives up."""
         others = sorted(filter(self.takes_part, self._peers.view.active - {self._peers.node_id}))
         await asyncio.gather(*(self._announce(node_id, ring.epoch, step) for node_id in others))
@@ -88,7 +89,7 @@ class Moves:
             await asyncio.sleep(POLL_SECONDS)
         return False
 
-    async def _announce(self, node_id: str, ring_epoch: int, step: Step) -> None:
+    async def _announce(self, node_id: str, ring_epoch: int, step: MoveStep) -> None:
         timeout_ms = max(1, (self.deadline - self._clock.now_ms()) // 2)
         try:
             await self._transport.announce(node_id, ring_epoch, step, timeout_ms=timeout_ms)

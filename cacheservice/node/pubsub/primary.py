@@ -320,7 +320,7 @@ class TopicPrimary:
         if not isinstance(topic, str):
             if topic not in self._patterns:
                 new = self._new_numbering()
-                # A subscriber since ORIGIN may have missed all earlier messages.
+                # A subscriber since BEGINNING may have missed all earlier messages.
                 new.epoch, new.sequence = END if self._has_left else (new.epoch, self.published)
                 self._patterns[topic] = new, self._compile_glob(topic.glob)
             return self._patterns[topic][0]

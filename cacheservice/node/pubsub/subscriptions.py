@@ -72,7 +72,7 @@ class Feed:
     def __init__(self, topic: Source) -> None:
         self.topic = topic
         self.subscribers: dict[Subscriber, None] = {}
-        self.link: Link | None = None
+        self.link: OwnerSession | None = None
         self.position = NO_POSITION
         """Position of the last delivery that this node received."""
         self.begins = True
@@ -81,7 +81,7 @@ class Feed:
         """Whether the owner has confirmed the subscription with a starting position."""
 
 
-class Link:
+class OwnerSession:
     """This node's session with one topic owner, which carries all its subscriptions there."""
 
     def __init__(self, owner: str, session: int) -> None:
@@ -121,7 +121,7 @@ class Subscriptions:
         self._spawn = spawn
         self._last_session = first_session
         self._feeds: dict[Source, Feed] = {}
-        self._links: dict[str, Link] = {}
+        self._links: dict[str, OwnerSession] = {}
         self._failed_over: dict[Feed, None] = {}
         """Topics that are not subscribed at their primary."""
         self.count = 0
@@ -228,7 +228,7 @@ class Subscriptions:
         self._unlink(feed)
         link = self._links.get(owner)
         if link is None:
-            link = self._links[owner] = Link(owner, self._next_session())
+            link = self._links[owner] = OwnerSession(owner, self._next_session())
             self._spawn(self._run_session(link))
         feed.link = link
         feed.begins = True
@@ -246,7 +246,7 @@ class Subscriptions:
         self._last_session += 1
         return self._last_session
 
-    async def _run_session(self, link: Link) -> None:
+    async def _run_session(self, link: OwnerSession) -> None:
         """Renews this node's subscriptions at one topic owner, for as long as there are any."""
         is_new = True
         while link.feeds or link.changed:
@@ -279,7 +279,7 @@ class Subscriptions:
         if self._links.get(link.owner) is link:
             del self._links[link.owner]
 
-    def _interests(self, link: Link, topics: Collection[Source]) -> Iterator[Interest]:
+    def _interests(self, link: OwnerSession, topics: Collection[Source]) -> Iterator[Interest]:
         for topic in topics:
             feed = link.feeds.get(topic)
             if feed is None:
@@ -288,7 +288,7 @@ class Subscriptions:
                 yield Interest(topic, len(feed.subscribers), feed.begins, feed.position)
                 feed.begins = False
 
-    def _fail_over(self, link: Link) -> None:
+    def _fail_over(self, link: OwnerSession) -> None:
         """Moves the topics of an owner that does not respond to the next one."""
         for feed in list(link.feeds.values()):
             feed.is_live = False
@@ -298,7 +298,7 @@ class Subscriptions:
                 self._move(feed, other)
         link.changed.clear()
 
-    def _retry(self, link: Link, refused: Sequence[str]) -> None:
+    def _retry(self, link: OwnerSession, refused: Sequence[str]) -> None:
         """Retries the subscriptions that a node refused as not its own; the two rings may differ briefly."""
         for topic in refused:
             feed = link.feeds.get(topic)
@@ -307,7 +307,7 @@ class Subscriptions:
                 link.change(topic)
                 self._route(feed)
 
-    async def _wait(self, link: Link) -> None:
+    async def _wait(self, link: OwnerSession) -> None:
         try:
             async with asyncio.timeout(RENEW_MS / 1_000):
                 await link.has_changed.wait()

@@ -32,7 +32,7 @@ from cacheservice.node.pubsub.listening import Listening, TopicListener
 from cacheservice.node.pubsub.moves import MOVE_MS, POLL_SECONDS, Moves
 from cacheservice.node.pubsub.primary import CompileGlob, TopicPrimary
 from cacheservice.node.pubsub.subscriptions import Subscriber, Subscriptions
-from cacheservice.node.pubsub.transport import Interest, Step, TopicTransport
+from cacheservice.node.pubsub.transport import Interest, MoveStep, TopicTransport
 from cacheservice.ring import Ring
 
 LARGEST_MESSAGES = 8
@@ -160,15 +160,15 @@ class Topics:
     async def _move_to(self, ring: Ring) -> None:
         """Takes the steps of a move. Returns early if the ring changes again, or the time is up."""
         moves = self.moves
-        if not await moves.take(Step.PAUSED, ring):
+        if not await moves.take(MoveStep.PAUSED, ring):
             return
         await self.primary.hand_over()
-        if not await moves.take(Step.HANDED_OVER, ring):
+        if not await moves.take(MoveStep.HANDED_OVER, ring):
             return
         moves.may_follow = True
         self.subscriptions.ring_changed()
         if await moves.until(self.subscriptions.are_confirmed, ring):
-            await moves.take(Step.SUBSCRIBED, ring)
+            await moves.take(MoveStep.SUBSCRIBED, ring)
 
     def _end_move(self) -> None:
         self.moves.end()

@@ -21,7 +21,7 @@ class Interest(NamedTuple):
     """Position of the last delivery that the node received, or NO_POSITION."""
 
 
-class Step(IntEnum):
+class MoveStep(IntEnum):
     """How far a node is in moving topics after a change of the ring; see moves.py."""
 
     PAUSED = 1
@@ -73,6 +73,6 @@ class TopicTransport(Protocol):
         """Has the node continue the numbering of the topics from these positions. It must not be repeated."""
         ...
 
-    async def announce(self, node_id: str, ring_epoch: int, step: Step, *, timeout_ms: int) -> None:
+    async def announce(self, node_id: str, ring_epoch: int, step: MoveStep, *, timeout_ms: int) -> None:
         """Tells the node that this one has taken a step of the move to the ring with that epoch."""
         ...

@@ -54,7 +54,7 @@ def describe(estimate: Estimate) -> str:
     )
 
 
-class Sender(Protocol):
+class TransferCounts(Protocol):
     """The running counts of `Transfer`."""
 
     accepted: int
@@ -70,7 +70,7 @@ class HandoffMeter:
     the former is the weight of the first phase.
     """
 
-    def __init__(self, node_id: str, handoff: int, sender: Sender) -> None:
+    def __init__(self, node_id: str, handoff: int, sender: TransferCounts) -> None:
         self.obstacle = ""
         """Why the last attempt has failed, until another makes progress."""
         self.entries_left = 0

@@ -19,7 +19,7 @@ There is no final comparison of all keys, so a receiver must never confirm an en
 
 A partial handoff (succession/delayed_rebalancing.py) sends only retained entries. It verifies and drops only
 those, and the missed keys, so it walks no partition without retained entries. Only if replicas lack other
-entries does a node that steps aside also send these *sole copies*, for as long as it has time.
+entries does a node that restarts gracefully also send these *sole copies*, for as long as it has time.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class Handoff:
         self.has_unowned = False
         """Whether this node may have entries of keys whose writes it no longer receives."""
         self.stops_at = 0
-        """The `Clock.now_ms` by which a node that steps aside must have written its snapshot; otherwise 0."""
+        """The `Clock.now_ms` by which a restarting node must have written its snapshot; otherwise 0."""
         self.meter = HandoffMeter(node_id, 0, transfer)
         self._node_id = node_id
         self._shard = shard
@@ -199,13 +199,14 @@ class Handoff:
         self.wake()
 
     async def resume(self, saved: Configuration) -> None:
-        """Continues the process that has stepped aside in `saved`. Call it outside the ring.
+        """Continues the process that has begun a graceful restart in `saved`. Call it outside the ring.
 
-        That process may have stood in for another absentee. Those copies are dropped, since its list is gone.
+        That process may have been a temporary replica for another node. Those copies are dropped, since its
+        list is gone.
         """
         shard = self._shard
-        if saved.reservation is not None and len(saved.reservation.absentees) > 1:
-            ring = shared_ring(saved.reservation.ring)
+        if saved.rebalancing_delay is not None and len(saved.rebalancing_delay.absent_nodes) > 1:
+            ring = shared_ring(saved.rebalancing_delay.ring)
             async for _, keys in self._steps(shard.store.keys_from()):
                 for key in keys:
                     if not (
@@ -342,7 +343,7 @@ class Handoff:
         await self._run_marking(term, store.mark_all(NO_MARK))
         self._check(term)
         self._position, self.has_unowned = 0, False
-        if not current.is_moving and current.reservation is None:
+        if not current.is_moving and current.rebalancing_delay is None:
             self._purged = current.full_handoff
             self._missed.clear()
 
@@ -369,7 +370,7 @@ class Handoff:
     async def _verify(self, primary: str, versions: dict[str, int], term: int) -> None:
         """Discards the entries that differ from the primary's, unless a write has replaced them meanwhile.
 
-        An absentee has got all missed keys by now, so its entries are current. It gives them back instead.
+        An absent node has got all missed keys by now, so its entries are current. It gives them back instead.
         """
         differing = await self._transfer.differing(primary, list(versions), list(versions.values()), term)
         lacking: dict[str, list[str]] = {}
@@ -377,7 +378,7 @@ class Handoff:
             self._check(term)
             for key in keys:
                 holders = self._ownership.holders(key)
-                if holders.absentee == self._node_id:
+                if holders.absent_node == self._node_id:
                     for node_id in dict.fromkeys([primary, *holders.targets]):
                         lacking.setdefault(node_id, []).append(key)
                 elif self._shard.version(key) == versions[key]:
@@ -485,8 +486,8 @@ class Handoff:
                 self._check(term)
                 for key in self._moving(part):
                     holders = self._ownership.holders(key)
-                    if holders.absentee and not (holders.in_sync or self._missed.may_have(key)):
-                        continue  # Its absence here must not remove the entry that the absentee has.
+                    if holders.absent_node and not (holders.in_sync or self._missed.may_have(key)):
+                        continue  # Its absence here must not remove the entry that the absent node has.
                     for target in holders.targets if holders.primary == self._node_id else ():
                         if target != self._node_id and target not in holders.after_hints:
                             by_node.setdefault(target, []).append(key)

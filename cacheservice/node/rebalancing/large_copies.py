@@ -101,7 +101,7 @@ class LargeCopies:
         """The running copies, which must be cancelled when the node stops."""
         return list(self._copies.values())
 
-    def owed(self) -> set[str]:
+    def hint_recipients(self) -> set[str]:
         """Returns the nodes that must not count as in sync yet, because they have missed such a key."""
         return {
             copy.node_id

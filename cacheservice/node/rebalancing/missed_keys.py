@@ -1,7 +1,7 @@
-"""Lists the keys that are written while the place of one of their owners is reserved.
+"""Lists the keys that are written while rebalancing is delayed for one of their owners.
 
 Unlike a hint, such a key is listed by all its holders, so that the crash of one loses nothing. It also stays
-listed after its delivery, until the reservation has ended and the stand-ins have dropped their copies.
+listed after its delivery, until the delay has ended and the temporary replicas have dropped their copies.
 See succession/delayed_rebalancing.py.
 """
 
@@ -40,34 +40,35 @@ class MissedKeys:
         self._ownership = ownership
 
     def written(self, key: str, holders: Holders) -> None:
-        if holders.absentee and holders.absentee != self._node_id:
+        if holders.absent_node and holders.absent_node != self._node_id:
             self.keys.add(key)
 
     def may_have(self, key: str) -> bool:
         return self.keys.has_gap or key in self.keys
 
     @property
-    def ends_reservation(self) -> bool:
-        """Whether an absentee has missed changes that are not listed."""
-        return self.keys.has_gap and self._ownership.configuration.reservation is not None
+    def ends_delay(self) -> bool:
+        """Whether an absent node has missed changes that are not listed."""
+        return self.keys.has_gap and self._ownership.configuration.rebalancing_delay is not None
 
     def record_gap(self) -> None:
-        """Ends the reservation, if there is one, because keys have changed without being listed."""
-        if self._ownership.configuration.reservation is not None:
+        """Ends the delay, if there is one, because keys have changed without being listed."""
+        if self._ownership.configuration.rebalancing_delay is not None:
             self.keys.record_gap()
 
     def term_began(self, before: Configuration) -> None:
         """Begins the delivery anew with each handoff, because the holders have changed."""
         current = self._ownership.configuration
-        reservation = current.reservation
-        if reservation is None and not current.is_partial:
+        delay = current.rebalancing_delay
+        if delay is None and not current.is_partial:
             self.clear()
-        if reservation is None:
+        if delay is None:
             self._rest, self.undelivered = iter(()), []
         elif current.handoff != before.handoff:
-            # Absentees that return also get the results for retries, which are in no snapshot. After a loss,
-            # the state that travels with them could be the absence of an entry that only the absentee has.
-            is_return = reservation.is_replicated and not reservation.lost
+            # Absent nodes that return also get the results for retries, which are in no snapshot. After a
+            # loss, the state that travels with them could be the absence of an entry that only the absent
+            # node has.
+            is_return = delay.is_replicated and not delay.lost
             retried = list(self._completions.histories) if is_return else []
             self._rest = chunks(chain(self.keys, retried))
             self.delivered(self.undelivered)
@@ -76,27 +77,30 @@ class MissedKeys:
         """Forgets all keys, and frees them in steps, because there may be millions."""
         free_in_steps(self._scheduler, self.keys.clear())
 
-    def owed(self) -> list[str]:
-        """Returns the absentees until the delivery has ended."""
-        reservation = self._ownership.configuration.reservation
-        return list(reservation.absentees) if reservation is not None and self.undelivered else []
+    def hint_recipients(self) -> list[str]:
+        """Returns the absent nodes until the delivery has ended."""
+        delay = self._ownership.configuration.rebalancing_delay
+        return list(delay.absent_nodes) if delay is not None and self.undelivered else []
 
     @property
     def is_paused(self) -> bool:
         """Whether the delivery would skip keys: a holder is excluded, or others serve for this node."""
         ownership = self._ownership
-        return not (ownership.configuration.is_whole and (ownership.is_well or self._node_id in self.owed()))
+        return not (
+            ownership.configuration.is_whole
+            and (ownership.is_well or self._node_id in self.hint_recipients())
+        )
 
     def is_due(self, key: str) -> bool:
-        """Whether this node must have the key's state sent: to a returned absentee, or to new stand-ins."""
-        reservation, holders = self._ownership.configuration.reservation, self._ownership.holders(key)
-        if reservation is None or not holders.absentee:
+        """Whether this node must have the key's state sent to a returned node, or to temporary replicas."""
+        delay, holders = self._ownership.configuration.rebalancing_delay, self._ownership.holders(key)
+        if delay is None or not holders.absent_node:
             return False
         # After a loss, the key may have a primary that has not seen all its writes.
-        if holders.primary != self._node_id and not reservation.lost:
+        if holders.primary != self._node_id and not delay.lost:
             return False
-        is_behind = holders.absentee in holders.replicas and holders.absentee not in holders.in_sync
-        return is_behind or not reservation.is_replicated
+        is_behind = holders.absent_node in holders.replicas and holders.absent_node not in holders.in_sync
+        return is_behind or not delay.is_replicated
 
     def delivered(self, keys: list[str]) -> None:
         """Goes on to the next keys, if `keys` are still the `undelivered` ones."""

@@ -1,4 +1,4 @@
-"""Keeps a node's hints by the nodes that they are owed to, so that each can recover without the others."""
+"""Keeps a node's hints by the nodes that have yet to get them, so that each can recover on its own."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from cacheservice.node.rebalancing.hints import Hints, free_in_steps, hint_budge
 from cacheservice.util.scheduler import Scheduler
 
 
-class Debts:
+class PendingHints:
     """Keys on which the owners may disagree. Those beyond the budget set `has_gap` until `clear`."""
 
     def __init__(self, node_id: str, scheduler: Scheduler, budgets: Budgets, ownership: Ownership) -> None:
-        self.by_creditors: dict[frozenset[str], Hints] = {}
+        self.by_recipients: dict[frozenset[str], Hints] = {}
         """The keys by the nodes that may differ from their primary. No table is empty."""
         self.has_gap = False
         self._inherited: set[frozenset[str]] = set()
@@ -31,29 +31,29 @@ class Debts:
     def concerned(self, key: str) -> frozenset[str]:
         """Returns this node, and all owners of the key, present or not."""
         holders = self._ownership.holders(key)
-        return holders.excluded.union(holders.owners, (self._node_id, holders.absentee or self._node_id))
+        return holders.excluded.union(holders.owners, (self._node_id, holders.absent_node or self._node_id))
 
-    def add_for(self, creditors: frozenset[str], key: str) -> None:
-        hints = self.by_creditors.get(creditors) or Hints(self._budget)
+    def add_for(self, recipients: frozenset[str], key: str) -> None:
+        hints = self.by_recipients.get(recipients) or Hints(self._budget)
         hints.add(key)
         self.has_gap |= hints.has_gap
         if len(hints) > 0:
-            self.by_creditors[creditors] = hints
+            self.by_recipients[recipients] = hints
 
-    def has(self, creditors: frozenset[str], key: str) -> bool:
-        hints = self.by_creditors.get(creditors)
+    def has(self, recipients: frozenset[str], key: str) -> bool:
+        hints = self.by_recipients.get(recipients)
         return hints is not None and key in hints
 
-    def remove(self, creditors: frozenset[str], keys: list[str]) -> None:
-        if (hints := self.by_creditors.get(creditors)) is not None:
+    def remove(self, recipients: frozenset[str], keys: list[str]) -> None:
+        if (hints := self.by_recipients.get(recipients)) is not None:
             hints.remove(keys)
             if len(hints) == 0:
-                del self.by_creditors[creditors]
-                self._inherited.discard(creditors)
+                del self.by_recipients[recipients]
+                self._inherited.discard(recipients)
 
     def keys_moved(self) -> None:
         """Notes that a handoff has ended, or another has replaced it."""
-        self._inherited = set(self.by_creditors)
+        self._inherited = set(self.by_recipients)
 
     @property
     def has_inherited(self) -> bool:
@@ -66,12 +66,12 @@ class Debts:
 
     def clear(self) -> None:
         free_in_steps(
-            self._scheduler, [bucket for each in self.by_creditors.values() for bucket in each.clear()]
+            self._scheduler, [bucket for each in self.by_recipients.values() for bucket in each.clear()]
         )
-        self.by_creditors, self._inherited, self.has_gap = {}, set(), False
+        self.by_recipients, self._inherited, self.has_gap = {}, set(), False
 
     def __iter__(self) -> Iterator[str]:
-        return chain.from_iterable(self.by_creditors.values())
+        return chain.from_iterable(self.by_recipients.values())
 
     def __len__(self) -> int:
-        return sum([len(each) for each in self.by_creditors.values()])
+        return sum([len(each) for each in self.by_recipients.values()])

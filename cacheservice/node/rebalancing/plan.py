@@ -166,7 +166,7 @@ def add_by_replica(
         holders = ownership.holders(key)
         if holders.primary == shard.node_id and not holders.excluded:
             for replica in holders.replicas:
-                # A stand-in, lagging or not, would keep any other entry that is not among the missed keys.
+                # A temporary replica, lagging or not, would keep any other entry that is no missed key.
                 if replica in holders.after_hints or shard.namespaces.of(key).is_retained:
                     by_replica.setdefault(replica, []).append(key)
 
@@ -175,7 +175,7 @@ def add_by_heir(shard: Shard, ownership: Ownership, keys: list[str], by_heir: di
     """Adds the keys that this node serves, and that a partial handoff leaves, to their heirs' lists."""
     for key in keys:
         holders = ownership.holders(key)
-        is_leaving = holders.primary == shard.node_id == holders.absentee
+        is_leaving = holders.primary == shard.node_id == holders.absent_node
         if is_leaving and holders.heir and not shard.namespaces.of(key).is_retained:
             by_heir.setdefault(holders.heir, []).append(key)
 

@@ -20,7 +20,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.rebalancing.hints import Hints, hint_budget
-from cacheservice.node.rebalancing.pending_hints import Debts
+from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.shard.growth import Growth
 from cacheservice.store import PartitionedStore, Store
 
@@ -36,7 +36,7 @@ class Refusals:
         budgets: Budgets,
         ownership: Ownership,
         agreement: Agreement,
-        hints: Debts,
+        hints: PendingHints,
     ) -> None:
         self.lacks_room = False
         """Whether a new owner lacks a journaled entry, so that the present owners must keep their keys."""

@@ -29,7 +29,7 @@ def may_leave(shard: Shard, key: str, packed: Packed) -> bool:
     """Whether an entry may be sent to another region: not if it is a large collection or under a flush."""
     # In the other region, the entry would escape the gradual flush.
     return not summary_start(packed) and not (
-        shard.range_tombstones.ramps
+        shard.range_tombstones.running_flushes
         and shard.range_tombstones.flushed_by(key, tags_of(packed), source_version_of(packed))
     )
 

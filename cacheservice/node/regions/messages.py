@@ -65,7 +65,7 @@ class Fingerprint(NamedTuple):
     life_ms: int
 
 
-class Cursor(NamedTuple):
+class WarmingCursor(NamedTuple):
     """A position in the entries of a cluster, which are ordered by hotness and then by node."""
 
     part: int = 0
@@ -89,7 +89,7 @@ class Request:
     """The entries of some of the records, by key. Their times are those of the local clock."""
     clocks: Mapping[int, int] = field(default_factory=dict)
     """By process of the receiving cluster: a time on its clock before the records were read."""
-    cursor: Cursor = field(default_factory=Cursor)
+    cursor: WarmingCursor = field(default_factory=WarmingCursor)
     fingerprints: Mapping[str, Fingerprint] = field(default_factory=dict)
     """By the name of each record."""
     hold_ms: int = 0
@@ -104,7 +104,7 @@ class Response:
     clocks: Mapping[int, int] = field(default_factory=dict)
     """The `Clock.now_ms` of each process that took part."""
     entries: Sequence[Change] = ()
-    cursor: Cursor | None = None
+    cursor: WarmingCursor | None = None
     """Where the next PULL continues; None at the end."""
 
 

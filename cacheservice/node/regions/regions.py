@@ -302,7 +302,7 @@ class Regions(ClusterObserver):
     def _hold(self, record: OutboxRecord, hold_ms: int) -> bool:
         """Executes a HOLD record. Returns False for a gap that this node has not repaired yet."""
         if record.kind >= GAP:
-            self._missed.record_gap()  # An absentee's entries would escape the comparison.
+            self._missed.record_gap()  # An absent node's entries would escape the comparison.
             return self._comparison.request(record)
         self.outbox.hold(record, self._clock.now_ms() + hold_ms)
         return True

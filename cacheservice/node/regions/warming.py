@@ -18,9 +18,9 @@ from cacheservice.node.regions.messages import (
     BATCH_RECORDS,
     RECORDS_PER_STEP,
     Action,
-    Cursor,
     Request,
     Response,
+    WarmingCursor,
 )
 from cacheservice.node.regions.modes import RegionMode, mode_of, modes_in
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Slot
@@ -63,7 +63,7 @@ class Warming:
         self._ownership = members.ownership
         self._links = links
         self._bytes_per_second = bytes_per_second
-        self._cursors: dict[str, tuple[OutboxRecord, Cursor]] = {}
+        self._cursors: dict[str, tuple[OutboxRecord, WarmingCursor]] = {}
 
     def begin(self, region: str) -> None:
         """Asks the leader to pull from the region, from the start even if it is pulling already."""
@@ -95,8 +95,8 @@ class Warming:
 
     async def _pull(self, link: Link, slot: Slot) -> None:
         outbox, region, record = self._outbox, link.peer.name, slot.record
-        begun, cursor = self._cursors.get(region, (record, Cursor()))
-        cursor = cursor if begun is record else Cursor()
+        begun, cursor = self._cursors.get(region, (record, WarmingCursor()))
+        cursor = cursor if begun is record else WarmingCursor()
         readings = await self._members.broadcast(Request(Action.FILL, region), self._ownership.term)
         clocks = {process: time for each in readings for process, time in each.clocks.items()}
         page = await link.call(Request(Action.PULL, outbox.region, cursor=cursor))
@@ -131,21 +131,23 @@ class Warming:
                 return Response(entries=entries, cursor=page.cursor)
             cursor = page.cursor
 
-    async def _fetch_page(self, region: str, cursor: Cursor) -> Response:
+    async def _fetch_page(self, region: str, cursor: WarmingCursor) -> Response:
         """Gets the page at the cursor from the node that has it. Raises PeerUnreachable."""
         members = self._members.all()
         later = [node_id for node_id in members if node_id >= cursor.node_id]
         if not later or later[0] != cursor.node_id:
-            cursor = Cursor(cursor.part, later[0]) if later else Cursor(cursor.part + 1, members[0])
+            cursor = (
+                WarmingCursor(cursor.part, later[0]) if later else WarmingCursor(cursor.part + 1, members[0])
+            )
         if cursor.part >= len(PARTS):
             return Response()
         asked = Request(Action.PULL, region, cursor=cursor)
         page = await self._members.call(cursor.node_id, asked, self._ownership.term)
-        following = [Cursor(cursor.part, node_id) for node_id in members if node_id > cursor.node_id]
-        next_node = following[0] if following else Cursor(cursor.part + 1)
+        following = [WarmingCursor(cursor.part, node_id) for node_id in members if node_id > cursor.node_id]
+        next_node = following[0] if following else WarmingCursor(cursor.part + 1)
         return Response(entries=page.entries, cursor=page.cursor or next_node)
 
-    async def page(self, cursor: Cursor) -> Response:
+    async def page(self, cursor: WarmingCursor) -> Response:
         """Returns entries of one segment of the store, whose primary is this node."""
         term = self._ownership.term
         await self._pause(term)

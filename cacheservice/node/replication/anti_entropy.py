@@ -42,7 +42,7 @@ HOT_DIVISOR = 4
 """Divisor for the share of the entries that count as read after a handoff."""
 
 
-class _Interrupted(Exception):
+class _RepairInterrupted(Exception):
     """The term has ended, the entries are moving, or this node lags."""
 
 
@@ -112,7 +112,7 @@ class AntiEntropy:
             is_needed = dropped != self.dropped() or any(self.under_replicated.values())
             dropped = self.dropped()
             if self._take_replica_reads() or (is_needed and was_needed):
-                with suppress(PeerUnreachable, _Interrupted):
+                with suppress(PeerUnreachable, _RepairInterrupted):
                     await self.follow_reads()
             elif is_needed:  # These reads may be days old.
                 for part in self._shard.store.parts.values():
@@ -161,7 +161,7 @@ class AntiEntropy:
             has_moved = self._has_moved()
             if has_moved or (now >= pause_until and (self.may_lack_copies() or self._refusals.lacks_room)):
                 seen = self.dropped()
-                with suppress(PeerUnreachable, _Interrupted):
+                with suppress(PeerUnreachable, _RepairInterrupted):
                     seconds = await self._sweep(has_moved=has_moved) / SWEPT_KEYS_PER_SECOND
                     pause_until = self._clock.now_ms() + int(min(seconds, MAX_PAUSE_SECONDS) * 1_000)
                     self._swept_dropped, self._swept_handoff = seen, handoff
@@ -233,7 +233,7 @@ class AntiEntropy:
             term = self._ownership.term
             try:
                 return await self._repair_in(term, keys, set() if full is None else full, are_read=are_read)
-            except (PeerUnreachable, _Interrupted):
+            except (PeerUnreachable, _RepairInterrupted):
                 if term == self._ownership.term:
                     raise
 
@@ -289,11 +289,11 @@ class AntiEntropy:
             or not self._ownership.is_well
             or self._is_paused()
         ):
-            raise _Interrupted
+            raise _RepairInterrupted
 
     def _check_term(self, term: int) -> None:
         if term != self._ownership.term:
-            raise _Interrupted
+            raise _RepairInterrupted
 
 
 def _size(change: Change) -> int:

@@ -72,7 +72,7 @@ class Orphans:
     def term_began(self, before: Configuration) -> None:
         current, joined = self._ownership.configuration, self._ownership.joined
         has_told_all = current.is_whole and current.records == before.records
-        is_needed = not has_told_all or current.reservation or current.may_be_split
+        is_needed = not has_told_all or current.rebalancing_delay or current.may_be_split
         self.scanned = covering([*self.scanned, *current.scanned]) if is_needed else ()
         if joined and joined != self._joined:
             self.due, self._position, self._joined = covering([*self.due, *current.scanned]), 0, joined
@@ -84,14 +84,16 @@ class Orphans:
     def before_page(self, prefix: str) -> None:
         """Keeps a node that has returned from giving back entries behind the cursor of a scan."""
         current = self._ownership.configuration
-        reserved = current.reservation
-        has_returned = reserved is not None and reserved.lost and len(current.away) < len(reserved.absentees)
+        delay = current.rebalancing_delay
+        has_returned = delay is not None and delay.lost and len(current.away) < len(delay.absent_nodes)
         if has_returned or (current.may_be_split and not self._ownership.is_minority):
             self._record(prefix)
 
     def _record(self, prefix: str) -> None:
         current = self._ownership.configuration
-        if (current.reservation or current.may_be_split or not current.is_whole) and self.may_exist(prefix):
+        if (current.rebalancing_delay or current.may_be_split or not current.is_whole) and self.may_exist(
+            prefix
+        ):
             self.scanned = covering([prefix, *self.scanned])
 
     def was_scanned(self, key: str) -> bool:

@@ -240,7 +240,7 @@ class Replica:
                 self.fallback_keys.add(key)
             elif holders.primary and self._node_id not in holders.owners and version < self._former_below:
                 shard.drop_unowned(key)
-            else:  # This node may be a stand-in now. A partial handoff verifies only the listed keys.
+            else:  # It may be a temporary replica now. A partial handoff verifies only the listed keys.
                 self._replicator.missed.written(key, holders)
         self._scheduler.call_soon("repair", self._drop_former_fallbacks)
 
@@ -304,20 +304,22 @@ class Replica:
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
 
     def _is_too_early(self, keys: list[str]) -> bool:
-        """Whether `Ownership.drop_stale` would still drop the entries that an absentee gives back."""
-        ownership, reservation = self._ownership, self._ownership.configuration.reservation
-        # Absentees give back while they verify, so two of them would wait for each other.
-        if reservation is None or self._node_id in reservation.absentees or not ownership.may_have_stale():
+        """Whether `Ownership.drop_stale` would still drop the entries that an absent node gives back."""
+        ownership, delay = self._ownership, self._ownership.configuration.rebalancing_delay
+        # Absent nodes give back while they verify, so two of them would wait for each other.
+        if delay is None or self._node_id in delay.absent_nodes or not ownership.may_have_stale():
             return False
         return any(ownership.dropped_below(key) for key in keys)
 
     def _overtaken(self, keys: list[str], sender: str) -> set[str]:
-        """Returns the keys that an absentee gives back, and that may have been written or scanned since."""
+        """Returns the keys that an absent node gives back, if they may have been written or scanned since."""
         ownership = self._ownership
-        if not ownership.configuration.reservation:
+        if not ownership.configuration.rebalancing_delay:
             return set()
         written = [key for key in keys if self._replicator.missed.may_have(key) or self._was_scanned(key)]
-        return {key for key in written if (held := ownership.holders(key)).absentee == sender != held.primary}
+        return {
+            key for key in written if (held := ownership.holders(key)).absent_node == sender != held.primary
+        }
 
     def _needs_no_decision(self, block: EntryBlock) -> bool:
         """Whether all entries are small and have room, and none can be in doubt."""
@@ -376,7 +378,7 @@ class Replica:
         """Whether an entry may evict colder ones: a handoff brings the copy that will be read."""
         current, namespaces = self._ownership.configuration, self._shard.namespaces
         if not current.is_moving or (current.is_partial and not namespaces.of(key).is_retained):
-            return False  # A node that steps aside keeps such an entry, and the colder ones would be lost.
+            return False  # A restarting node keeps such an entry, and the colder ones would be lost.
         return self._is_next_primary(key) and not namespaces.awaits_disk(key)
 
     def _displace_for_small(self, changes: Sequence[Change], versions: list[int]) -> None:

@@ -19,11 +19,11 @@ from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wa
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
-from cacheservice.node.rebalancing.in_flight import Delivery, InFlight
+from cacheservice.node.rebalancing.in_flight import InFlight, Sending
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.pacer import Pacer
-from cacheservice.node.rebalancing.pending_hints import Debts
+from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.schedule import Schedule
@@ -66,7 +66,7 @@ class _Write:
         """The (replica, key) pairs that lack the base of a large collection. The write waits for them."""
         self.takeover: Takeover | None = None
         self.is_taken_over = False
-        self.delivery: Delivery | None = None
+        self.delivery: Sending | None = None
         """None while the write sends no requests."""
         self.may_overtake = True
         """False once all earlier values of the keys have arrived; see rebalancing/in_flight.py."""
@@ -110,7 +110,7 @@ class Replicator:
         self.failures = 0
         """Number of changes that a replica has missed or refused."""
         node_id, budgets = shard.node_id, shard.budgets
-        self.hints = Debts(node_id, scheduler, budgets, ownership)
+        self.hints = PendingHints(node_id, scheduler, budgets, ownership)
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.missed = MissedKeys(node_id, scheduler, budgets, shard.completions, ownership)
         self.forked = ForkedWrites(shard, clock, ownership)
@@ -141,14 +141,16 @@ class Replicator:
     def writes_in_flight(self) -> int:
         return len(self._writes)
 
-    def owed(self) -> set[str]:
+    def hint_recipients(self) -> set[str]:
         """Returns the nodes that may lack a state which this one has yet to send, or to have confirmed."""
-        owed = self.copies.owed().union(self.missed.owed(), *self.hints.by_creditors)
+        hint_recipients = self.copies.hint_recipients().union(
+            self.missed.hint_recipients(), *self.hints.by_recipients
+        )
         # Only the report with a promise decides, and by then most writes have finished.
         for write in () if self._ownership.is_serving() else self._writes:
             for change in write.changes:
-                owed |= self.hints.concerned(change.key)
-        return owed
+                hint_recipients |= self.hints.concerned(change.key)
+        return hint_recipients
 
     def replicate(
         self, changes: Sequence[Change], timeout_ms: int, takeover: Takeover | None = None, charge: int = 0
@@ -223,7 +225,7 @@ class Replicator:
         """Sends a write's changes to their replicas, and adds a hint for each key with an excluded owner."""
         if write.is_listed or self._ownership.is_minority:
             self.forked.sending(write.original, write.began)
-        delivery = write.delivery = Delivery()
+        delivery = write.delivery = Sending()
         by_node: dict[str, list[int]] = {}
         grouped: dict[str, list[int]] = {}
         unconfirmed = self._shard.unconfirmed.by_key
@@ -245,7 +247,7 @@ class Replicator:
             self._send_round(write, by_node)
 
     def _start_groups(
-        self, write: _Write, delivery: Delivery, groups: dict[Group, list[int]], others: dict[str, list[int]]
+        self, write: _Write, delivery: Sending, groups: dict[Group, list[int]], others: dict[str, list[int]]
     ) -> None:
         schedule = Schedule(write.changes, others, self._shard.max_response_bytes)
         for group, rows in groups.items():
@@ -258,7 +260,7 @@ class Replicator:
             self.in_flight.plan(delivery, node_id, key)
         self._send_planned(write, delivery, schedule.rounds)
 
-    def _send_planned(self, write: _Write, delivery: Delivery, rounds: list[dict[str, list[int]]]) -> None:
+    def _send_planned(self, write: _Write, delivery: Sending, rounds: list[dict[str, list[int]]]) -> None:
         """Sends the next round, as soon as none of its transactions can overtake an older value.
 
         Later writes of their keys belong to the same groups, and queue behind it. So there is no deadlock.
@@ -277,7 +279,7 @@ class Replicator:
         for node_id, key in keys:
             self.in_flight.unplan(delivery, node_id, key)
 
-    def _ahead_of(self, delivery: Delivery, node_id: str, changes: list[Change]) -> Delivery | None:
+    def _ahead_of(self, delivery: Sending, node_id: str, changes: list[Change]) -> Sending | None:
         lane = self._transport.lane(node_id, changes)
         for change in changes:
             if self._shard.unconfirmed.is_pending(change):
@@ -351,7 +353,7 @@ class Replicator:
         if not baseless and write.baseless is baseless and write in self._writes:
             self._restart(write, True)
 
-    def _confirm_after(self, write: _Write, overtaken: list[Delivery]) -> None:
+    def _confirm_after(self, write: _Write, overtaken: list[Sending]) -> None:
         """Has the replicas confirm the keys again, once the overtaken values have arrived."""
         if not write.may_overtake or write not in self._writes:
             return  # A new term has begun, or the write has failed.
@@ -407,7 +409,7 @@ class Replicator:
     def _on_response(
         self,
         write: _Write,
-        delivery: Delivery,
+        delivery: Sending,
         node_id: str,
         term: int,
         rows: list[int],

@@ -22,7 +22,7 @@ MAX_CALLS: Final = 128
 MAX_BYTES: Final = 192 << 10
 """At either limit, the groups begin before the turn ends. So none needs the streams for large requests."""
 MAX_VALUE_BYTES: Final = 32 << 10
-"""Size from which copying a value costs more than gathering saves."""
+"""Size from which copying a value costs more than batching saves."""
 DEADLINE_PARTS: Final = 32
 """A call joins a group whose first deadline differs from its own by at most one part in so many."""
 
@@ -109,7 +109,7 @@ def _cancel(future: asyncio.Future[Any], _: object) -> None:
     future.cancel()
 
 
-class Group:
+class CallBatch:
     """Calls of one application and `kind` that go to the same `target` in the configuration of `term`.
 
     The target is the id of another primary, or the `Holders` of keys of this one.
@@ -135,15 +135,15 @@ class Group:
         )
 
 
-class Gatherer:
+class Batcher:
     """Holds calls until the sockets have been read, and then passes each group to `begin`."""
 
-    def __init__(self, begin: Callable[[Group], None]) -> None:
+    def __init__(self, begin: Callable[[CallBatch], None]) -> None:
         self.expects_calls = False
         """Whether calls are held, or have met in the last turn that had any. The next is likely to, too."""
         self._begin = begin
-        self._groups: list[Group] = []
-        self._by_key: dict[str, Group] = {}
+        self._groups: list[CallBatch] = []
+        self._by_key: dict[str, CallBatch] = {}
         self._calls = 0
         self._bytes = 0
         self._calls_in_turn = 0
@@ -181,19 +181,19 @@ class Gatherer:
             self._start(self._groups[0])
         self._calls = self._bytes = 0
 
-    def _group_for(self, target: object, kind: int, term: int, budget: RequestBudget) -> Group:
+    def _group_for(self, target: object, kind: int, term: int, budget: RequestBudget) -> CallBatch:
         caller: str = CALLER.get()
         for group in self._groups:
             if group.takes(target, kind, caller, budget):
                 return group
-        self._groups.append(Group(target, kind, term, caller, budget))
+        self._groups.append(CallBatch(target, kind, term, caller, budget))
         return self._groups[-1]
 
     def _end_turn(self) -> None:
         self.expects_calls, self._calls_in_turn = self._calls_in_turn > 1, 0
         self.flush()
 
-    def _start(self, group: Group) -> None:
+    def _start(self, group: CallBatch) -> None:
         self._groups.remove(group)
         for call in group.calls:
             self._by_key.pop(call.operations[0].key, None)
@@ -201,7 +201,7 @@ class Gatherer:
         if group.calls:
             group.context.run(self._run, group)
 
-    def _run(self, group: Group) -> None:
+    def _run(self, group: CallBatch) -> None:
         CALL_WAITS.set(None)  # Each call measures its own wait.
         try:
             self._begin(group)

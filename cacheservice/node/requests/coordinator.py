@@ -2,7 +2,7 @@
 
 As in Dynamo (DeCandia et al., SOSP 2007), the node that receives a request coordinates it. The common cases
 need no asyncio task and are compiled. Retries and requests to several nodes run as tasks, in `Forwarder`.
-Lone operations that arrive together wait in the `Gatherer` for the end of the event loop's turn.
+Lone operations that arrive together wait in the `Batcher` for the end of the event loop's turn.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from cacheservice.node.requests.batcher import (
     MAX_VALUE_BYTES,
     OTHER_WRITE,
     READ,
+    Batcher,
     Call,
-    Gatherer,
-    Group,
+    CallBatch,
     kind_of,
 )
 from cacheservice.node.requests.forwarder import Forwarder
@@ -99,7 +99,7 @@ class Coordinator:
         self._forwarder = forwarder
         self.tasks = Tasks()
         self._window = primary.window
-        self._gatherer = Gatherer(self._begin_group)
+        self._batcher = Batcher(self._begin_group)
         self._attempts = 0
         """Number of first attempts in flight."""
         self._are_values_large = False
@@ -112,7 +112,7 @@ class Coordinator:
         primary.enqueue = queue.add
 
     def execute(
-        self, operations: Sequence[Operation], timeout_ms: int, may_gather: bool = True
+        self, operations: Sequence[Operation], timeout_ms: int, may_batch: bool = True
     ) -> MaybeDeferred[list[Result]]:
         """Executes a client's operations on their owners, and returns a result or an error for each.
 
@@ -125,7 +125,7 @@ class Coordinator:
             elif isinstance(each, ReadCollection) and each.join is not None:
                 has_joins = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
-        results = self.route(operations, timeout_ms, MAX_HOPS, term, may_gather)
+        results = self.route(operations, timeout_ms, MAX_HOPS, term, may_batch)
         return self._with_joins(operations, results, timeout_ms) if has_joins else results
 
     def _with_joins(
@@ -146,28 +146,28 @@ class Coordinator:
         timeout_ms: int,
         hops_left: int = MAX_HOPS,
         term: int = 0,
-        may_gather: bool = True,
+        may_batch: bool = True,
     ) -> MaybeDeferred[list[Result]]:
         """Routes each operation to an owner of its key, and returns the results in order.
 
         Operations on one key are applied in order, except for reads with `nearest`. A forwarded request
-        brings its own `hops_left`. `RequestBudget` describes `term`. Without `may_gather`, the work is done
+        brings its own `hops_left`. `RequestBudget` describes `term`. Without `may_batch`, the work is done
         in the caller's own context, as a trace needs it.
         """
         self._ownership.has_clients = True
         budget = self._router.new_budget(timeout_ms, hops_left, term)
         read_retry_windows(operations, budget.deadline)
-        gatherer = self._gatherer
-        has_company = gatherer.expects_calls or self._attempts > 0 or self._primary.is_committing()
-        if has_company and may_gather and len(operations) == 1:
-            call = self._gather(budget, operations)
+        batcher = self._batcher
+        has_company = batcher.expects_calls or self._attempts > 0 or self._primary.is_committing()
+        if has_company and may_batch and len(operations) == 1:
+            call = self._join_batch(budget, operations)
             if call is not None:
                 return call
         keys = keys_of(operations)
-        if gatherer.expects_calls:
+        if batcher.expects_calls:
             if any(isinstance(each, Transaction) and each.undeclared_keys is not None for each in operations):
-                gatherer.flush()
-            gatherer.flush_keys(keys)
+                batcher.flush()
+            batcher.flush_keys(keys)
         return self._route_now(budget, operations, keys)
 
     def _route_now(
@@ -203,7 +203,7 @@ class Coordinator:
             self._create_future = asyncio.get_running_loop().create_future
         return Call(budget, operations, reason, self._create_future())
 
-    def _gather(self, budget: RequestBudget, operations: Sequence[Operation]) -> Call | None:
+    def _join_batch(self, budget: RequestBudget, operations: Sequence[Operation]) -> Call | None:
         """Holds a lone operation for others to join, unless it need not wait, or may be slow."""
         ownership, shard, operation = self._ownership, self._shard, operations[0]
         kind, key = kind_of(operation), operation.key
@@ -216,16 +216,16 @@ class Coordinator:
             if budget.hops_left < MAX_HOPS or not self._router.may_retry(operation):
                 return None
             call = self._new_call(budget, operations, OWNERS)
-            self._gatherer.add(call, holders.primary, READ if kind == READ else OTHER_WRITE, ownership.term)
+            self._batcher.add(call, holders.primary, READ if kind == READ else OTHER_WRITE, ownership.term)
             return call
         if kind == READ or not holders.replicas or self._window.waiting or key in shard.unconfirmed.by_key:
             return None
         call = self._new_call(budget, operations, REPLICAS)
-        self._gatherer.add(call, holders, kind, ownership.term)
+        self._batcher.add(call, holders, kind, ownership.term)
         return call
 
-    def _begin_group(self, group: Group) -> None:
-        """Commits or forwards gathered calls together. If their way is not clear, each finds its own."""
+    def _begin_group(self, group: CallBatch) -> None:
+        """Commits or forwards a batch of calls together. If their way is not clear, each finds its own."""
         ownership, budget, calls = self._ownership, group.budget, group.calls
         operations = [call.operations[0] for call in calls]
         if (
@@ -252,7 +252,7 @@ class Coordinator:
         """Reads one key like `get_many` with `values_only`. A plain hit on this node is just the value."""
         ownership, keys = self._ownership, [key]
         ownership.has_clients = True
-        self._gatherer.flush_keys(keys)
+        self._batcher.flush_keys(keys)
         if self._window.waiting and self._window.is_behind(keys, False):
             return self.get_many(keys, timeout_ms, values_only=True, nearest=nearest, lease=lease)
         if not ownership.may_read_locally(keys, lease) or (lease and not self._may_lease(keys, lease)):
@@ -285,13 +285,13 @@ class Coordinator:
         `in_loader` is that of `Get`.
         """
         self._ownership.has_clients = True
-        self._gatherer.flush_keys(keys)
+        self._batcher.flush_keys(keys)
         if self._window.waiting and not wait_ms and self._window.is_behind(keys, False):
             behind = [Get(key, nearest=nearest, lease=lease, in_loader=in_loader) for key in keys]
             return then(
-                self.route(behind, timeout_ms, may_gather=False), partial(Reads.of, values_only=values_only)
+                self.route(behind, timeout_ms, may_batch=False), partial(Reads.of, values_only=values_only)
             )
-        may_sweep = in_loader and bool(self._shard.range_tombstones.ramps)
+        may_sweep = in_loader and bool(self._shard.range_tombstones.running_flushes)
         if not (may_sweep or (lease and (wait_ms or not self._may_lease(keys, lease)))):
             reads = self._primary.get_many(keys, values_only=values_only, lease=lease)
             if reads is not None:

@@ -84,7 +84,7 @@ class BacklogAccount:
         )
 
 
-class Backlog:
+class WatcherQueue:
     """Queue of messages for one watcher. Call `clear` at the end.
 
     Beyond `size` messages, or the free memory of its account, the oldest are dropped, and the watcher is
@@ -178,9 +178,9 @@ class Events:
         self._shard = shard
         self._clock = clock
         self._ring_epoch = ring_epoch
-        self._watchers: dict[tuple[str, ...], list[Backlog]] = {}
+        self._watchers: dict[tuple[str, ...], list[WatcherQueue]] = {}
         """Watchers by the key prefixes that they watch."""
-        self._by_key: dict[Backlog, int] = {}
+        self._by_key: dict[WatcherQueue, int] = {}
         """The watchers that get removed keys instead of invalidations, with their number in this sweep."""
         self._on_removal: Callable[[str], None] = self._removed
         self._on_hidden: Callable[[list[RangeTombstone]], None] = self._hidden
@@ -189,17 +189,17 @@ class Events:
         self._queued: dict[str, BacklogAccount] = {}
         """Memory accounting of the queued messages, by account name."""
 
-    def backlog(self, on_ready: Callable[[], object], account: str = UNRESTRICTED) -> Backlog:
+    def backlog(self, on_ready: Callable[[], object], account: str = UNRESTRICTED) -> WatcherQueue:
         """Returns a new queue, whose messages are charged to the account."""
         if account not in self._queued:
             self._queued[account] = BacklogAccount(self._backlogs, account)
-        return Backlog(on_ready, self._queued[account])
+        return WatcherQueue(on_ready, self._queued[account])
 
     @contextmanager
     def watched(
         self,
         prefixes: Iterable[str] | None,
-        backlog: Backlog,
+        backlog: WatcherQueue,
         account: str = UNRESTRICTED,
         relays: int = 0,
         by_key: bool = False,

@@ -105,7 +105,7 @@ def add_unknown(shard: Shard, block: EntryBlock, *, cold: bool) -> list[int]:
 
 
 def _has_range_tombstones(shard: Shard) -> bool:
-    return len(shard.range_tombstones) > 0 or len(shard.range_tombstones.ramps) > 0
+    return len(shard.range_tombstones) > 0 or len(shard.range_tombstones.running_flushes) > 0
 
 
 def accept_handoff(shard: Shard, change: Change, *, if_room: bool, cold: bool = False) -> int:

@@ -12,7 +12,7 @@ ABSENCE_BYTES: Final = 400
 """Approximate size of an absence without its key."""
 
 
-class Absences:
+class MissingKeys:
     """Numbers the periods in which watched keys are missing. No number is used twice."""
 
     def __init__(self, budgets: Budgets) -> None:

@@ -1,31 +1,33 @@
-"""Decides whether the next term keeps the places of absent nodes, so that they return by what they missed.
+"""Decides whether the next term delays rebalancing, so that an absent node needs only what it has missed.
 
-A node that is declared dead, or that stops, loses its vote and leaves the target ring. Under a `Reservation`,
-the handoff that follows is *partial*: it moves only the entries that cannot be loaded again, and volatile
-keys keep their placement. Their new owners are *stand-ins*, which get the writes. All holders list the keys
-that are written (rebalancing/missed_keys.py), and their state is sent when the *absentee* is back.
-Elasticsearch's delayed allocation has the same purpose. The rules, as in tests/model/delayed_rebalancing.pml:
+A node that is declared dead, or that stops, loses its vote and leaves the target ring. Under a
+`RebalancingDelay`, the handoff that follows is *partial*: it moves only the entries that cannot be loaded
+again, and volatile keys keep their placement. Their new owners are *temporary replicas*, which get the
+writes. All holders list the keys that are written (rebalancing/missed_keys.py), and their state is sent when
+the absent node is back. Elasticsearch's delayed allocation has the same purpose. The rules, as in
+tests/model/delayed_rebalancing.pml:
 
-1. Absentees are in one failure domain, and no other node depends on their hints. A majority reserves their
-   places, while no full handoff runs.
+1. Absent nodes are in one failure domain, and no other node depends on their hints. A majority begins the
+   delay, while no full handoff runs.
 2. Only the process that left returns by the lists, or one that has restored that process's whole state.
 3. If nodes of one other failure domain are lost, a full handoff begins. The lists go on if the survivors have
-   every key in theirs, so that the absentees can give back the entries that are unchanged.
-4. Anything else ends the reservation, and a full handoff follows: time is up, a list is incomplete, a node
-   drains, the ring changes before any loss, the sides of a partition merge, an absentee is forgotten, or the
-   nodes differ in which entries they retain.
+   every key in theirs, so that the absent nodes can give back the entries that are unchanged.
+4. Anything else ends the delay, and a full handoff follows: time is up, a list is incomplete, a node
+   drains, the ring changes before any loss, the sides of a partition merge, an absent node is forgotten, or
+   the nodes differ in which entries they retain.
 
 For example, n1 and n2 own a key, and n1 restarts:
 
     term  members     primary
     8     n1, n2, n3  n1       n1 has been told to stop, and a partial handoff runs
-    9     n2, n3      n2       n1 writes its snapshot; writes go to n2 and the stand-in n3
+    9     n2, n3      n2       n1 writes its snapshot; writes go to n2 and the temporary replica n3
     10    n1, n2, n3  n2       n1 has restored the snapshot, and gets the keys that it has missed
     11    n1, n2, n3  n1       a partial handoff brings its journaled entries up to date
-    12    n1, n2, n3  n1       the reservation has ended; n3 drops its copies
+    12    n1, n2, n3  n1       the delay has ended; n3 drops its copies
 
 Term 10 names the new process, so an older copy of the volume, or a second use of it, causes a full handoff. A
-stand-in lacks the unchanged entries, so it becomes the primary only when all up-to-date owners are lost.
+temporary replica lacks the unchanged entries, so it becomes the primary only when all up-to-date owners are
+lost.
 """
 
 from __future__ import annotations
@@ -34,11 +36,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from cacheservice.node.cluster.configuration import (
-    Absentee,
+    AbsentNode,
     Configuration,
     MemberRecord,
     Placement,
-    Reservation,
+    RebalancingDelay,
     Status,
     count_domains,
     dense_ranks,
@@ -57,46 +59,48 @@ def replacement_ms(entries: int, size: int, bytes_per_second: int) -> int:
     return min(MAX_WAIT_MS, max(entries // ENTRIES_PER_MS, 1_000 * size // bytes_per_second))
 
 
-def next_reservation(
+def next_delay(
     last: Configuration,
     draft: Configuration,
     present: Mapping[str, Status],
     ended: Collection[str],
     *,
     is_majority: bool,
-) -> Reservation | None:
-    """Returns the reservation for `draft`, which has the next term's records and target ring.
+) -> RebalancingDelay | None:
+    """Returns the delay for `draft`, which has the next term's records and target ring.
 
     `present` has the statuses of its members, and `ended` the nodes whose processes are known to have ended.
     """
-    if last.reservation is None and not _is_settled(last):
+    if last.rebalancing_delay is None and not _is_settled(last):
         return None
     leaving = present.keys() - _ids(draft.target)
     is_draining = not all(present[each].restart_ms for each in leaving)
     if is_draining or any(each.progress.dropped_hints for each in present.values()):
         return None  # Rule 4.
     entering = {node_id: status for node_id, status in present.items() if node_id not in last.records}
-    reservation = _with_returned(last.reservation or Reservation(draft.term, last.target, {}), entering)
+    delay = _with_returned(last.rebalancing_delay or RebalancingDelay(draft.term, last.target, {}), entering)
     processes = {(node_id, record.process) for node_id, record in draft.records.items()}
     gone = {node_id for node_id, record in last.records.items() if (node_id, record.process) not in processes}
-    if reservation is None or _may_have_hints(last.volatile, gone, reservation.absentees):
+    if delay is None or _may_have_hints(last.volatile, gone, delay.absent_nodes):
         return None  # Rules 2 and 1.
 
-    stepping_aside = leaving & _ids(last.target)
-    if added := gone | stepping_aside:
-        if reservation.lost or count_domains(reservation.ring, added.union(reservation.absentees)) != 1:
-            return None if stepping_aside else _after_loss(reservation, gone)  # Rule 3.
+    restarting = leaving & _ids(last.target)
+    if added := gone | restarting:
+        if delay.lost or count_domains(delay.ring, added.union(delay.absent_nodes)) != 1:
+            return None if restarting else _after_loss(delay, gone)  # Rule 3.
         has_crashed = not gone.isdisjoint([*ended, *present])
-        leaves_again = not stepping_aside.isdisjoint(reservation.absentees)
+        leaves_again = not restarting.isdisjoint(delay.absent_nodes)
         if has_crashed or leaves_again or last.may_be_split or not is_majority:
             return None
-        reservation = _with_absentees(reservation, {each: last.records[each] for each in added}, present)
-    is_valid = reservation.lost or (reservation.wait_ms and _keeps_ring(reservation, draft.target))
-    return reservation if is_valid else None
+        delay = _with_absent_nodes(delay, {each: last.records[each] for each in added}, present)
+    is_valid = delay.lost or (delay.wait_ms and _keeps_ring(delay, draft.target))
+    return delay if is_valid else None
 
 
-def with_absentees_away(placed: Placement, staying: Collection[str], lagging: Collection[str]) -> Placement:
-    """Returns the reserved placement after a partial handoff. The nodes that leave owe nothing."""
+def with_absent_nodes_away(
+    placed: Placement, staying: Collection[str], lagging: Collection[str]
+) -> Placement:
+    """Returns the old placement after a partial handoff. The nodes that leave have no pending hints."""
     ranks = dense_ranks({each: (each not in staying, each in lagging) for each in placed.ranks})
     return replace(
         placed, disks={each: disk for each, disk in placed.disks.items() if each in staying}, ranks=ranks
@@ -104,24 +108,26 @@ def with_absentees_away(placed: Placement, staying: Collection[str], lagging: Co
 
 
 def with_entries_of(placed: Placement, caught_up: Mapping[str, MemberRecord]) -> Placement:
-    """Returns the reserved placement in which the entries of absentees that have caught up count again."""
+    """Returns the old placement in which the entries of absent nodes that have caught up count again."""
     returned = {each: caught_up[each].disk for each in sorted(caught_up.keys() - placed.disks.keys())}
-    # A worker that stood in for another before it left has caught up only on its own keys.
-    stand_ins = placed.stand_ins if _ids(placed.stand_ins).isdisjoint(returned) else ()
-    return replace(placed, disks={**placed.disks, **returned}, stand_ins=stand_ins)
+    # A worker that was a temporary replica for another before it left has caught up only on its own keys.
+    temporary_replicas = (
+        placed.temporary_replicas if _ids(placed.temporary_replicas).isdisjoint(returned) else ()
+    )
+    return replace(placed, disks={**placed.disks, **returned}, temporary_replicas=temporary_replicas)
 
 
-def after_handoff(current: Configuration) -> Reservation | None:
-    """Returns what remains of the reservation once the handoff has ended; None if all absentees are back."""
-    reservation, staying = current.reservation, _ids(current.target)
-    if reservation is None or staying.issuperset(reservation.absentees):
+def after_handoff(current: Configuration) -> RebalancingDelay | None:
+    """Returns what remains of the delay once the handoff has ended; None if all absent nodes are back."""
+    delay, staying = current.rebalancing_delay, _ids(current.target)
+    if delay is None or staying.issuperset(delay.absent_nodes):
         return None
     leaving = current.records.keys() - staying
-    absentees = {
+    absent_nodes = {
         node_id: each._replace(is_restarting=True) if node_id in leaving else each
-        for node_id, each in reservation.absentees.items()
+        for node_id, each in delay.absent_nodes.items()
     }
-    return replace(reservation, absentees=absentees)
+    return replace(delay, absent_nodes=absent_nodes)
 
 
 def _is_settled(last: Configuration) -> bool:
@@ -131,20 +137,20 @@ def _is_settled(last: Configuration) -> bool:
     return is_placed and placed.copies > 1 and not (last.is_moving or any(placed.ranks_after_hints.values()))
 
 
-def _with_returned(reservation: Reservation, entering: Mapping[str, Status]) -> Reservation | None:
-    """Names the processes with which absentees return. Returns None if one does not continue the last."""
-    absentees = dict(reservation.absentees)
-    for node_id in absentees.keys() & entering.keys():
-        status, before = entering[node_id], absentees[node_id]
+def _with_returned(delay: RebalancingDelay, entering: Mapping[str, Status]) -> RebalancingDelay | None:
+    """Names the processes with which absent nodes return. Returns None if one does not continue the last."""
+    absent_nodes = dict(delay.absent_nodes)
+    for node_id in absent_nodes.keys() & entering.keys():
+        status, before = entering[node_id], absent_nodes[node_id]
         if status.disk != before.disk or before.process not in (status.process, status.resumed_process):
             return None
-        absentees[node_id] = Absentee(status.process, status.disk)
-    return replace(reservation, absentees=absentees)
+        absent_nodes[node_id] = AbsentNode(status.process, status.disk)
+    return replace(delay, absent_nodes=absent_nodes)
 
 
-def _may_have_hints(placed: Placement, gone: set[str], absentees: Collection[str]) -> bool:
+def _may_have_hints(placed: Placement, gone: set[str], absent_nodes: Collection[str]) -> bool:
     """Whether a node that is gone may have known of writes that a node in another failure domain lacks."""
-    ranks, others = placed.ranks, placed.disks.keys() - gone - set(absentees)
+    ranks, others = placed.ranks, placed.disks.keys() - gone - set(absent_nodes)
     return not gone <= ranks.keys() or any(
         ranks[each] < ranks[other] and count_domains(placed.ring, {each, other}) > 1
         for each in gone
@@ -152,36 +158,36 @@ def _may_have_hints(placed: Placement, gone: set[str], absentees: Collection[str
     )
 
 
-def _with_absentees(
-    reservation: Reservation, records: Mapping[str, MemberRecord], present: Mapping[str, Status]
-) -> Reservation:
+def _with_absent_nodes(
+    delay: RebalancingDelay, records: Mapping[str, MemberRecord], present: Mapping[str, Status]
+) -> RebalancingDelay:
     silent_ms = max(each.progress.replacement_ms for each in present.values())
     silent_ms = silent_ms if silent_ms >= MIN_WAIT_MS else 0
     waits_ms = [present[each].restart_ms if each in present else silent_ms for each in records]
-    added = {node_id: Absentee(record.process, record.disk) for node_id, record in sorted(records.items())}
+    added = {node_id: AbsentNode(record.process, record.disk) for node_id, record in sorted(records.items())}
     return replace(
-        reservation,
-        absentees={**reservation.absentees, **added},
-        wait_ms=max(reservation.wait_ms, *waits_ms),
+        delay,
+        absent_nodes={**delay.absent_nodes, **added},
+        wait_ms=max(delay.wait_ms, *waits_ms),
         is_replicated=False,
     )
 
 
-def _after_loss(reservation: Reservation, gone: set[str]) -> Reservation | None:
+def _after_loss(delay: RebalancingDelay, gone: set[str]) -> RebalancingDelay | None:
     """Returns None unless every missed key is still listed, on a node of a third failure domain."""
-    ring, lost = reservation.ring, reservation.lost | gone
+    ring, lost = delay.ring, delay.lost | gone
     is_listed = (
-        reservation.is_replicated
-        and gone <= _ids(ring) - reservation.lost
+        delay.is_replicated
+        and gone <= _ids(ring) - delay.lost
         and count_domains(ring, lost) == 1
-        and count_domains(ring, lost.union(reservation.absentees)) == 2 < count_domains(ring, _ids(ring))
+        and count_domains(ring, lost.union(delay.absent_nodes)) == 2 < count_domains(ring, _ids(ring))
     )
-    return replace(reservation, lost=lost) if is_listed else None
+    return replace(delay, lost=lost) if is_listed else None
 
 
-def _keeps_ring(reservation: Reservation, target: tuple[RingMember, ...]) -> bool:
-    """Whether the target places keys like the reserved ring without some absentees, and loses no key."""
-    ring, away = reservation.ring, reservation.absentees.keys() - _ids(target)
+def _keeps_ring(delay: RebalancingDelay, target: tuple[RingMember, ...]) -> bool:
+    """Whether the target places keys like the old ring without some absent nodes, and loses no key."""
+    ring, away = delay.ring, delay.absent_nodes.keys() - _ids(target)
     before, after = shared_ring(ring), shared_ring(target)
     return (
         _anonymous([each for each in ring if each.node_id not in away]) == _anonymous(target)

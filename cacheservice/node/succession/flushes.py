@@ -41,9 +41,9 @@ def next_flushes(
     def begun(flush: Flush) -> Flush:
         return flush._replace(version=first_version, elapsed_ms=0)
 
-    owed = [flush for status in participants for flush in _lost(status, last)]
-    owed += [Flush(RangeKind.PREFIX, "", MERGE_FLUSH_MS)] if flushes_all else []
-    flushes += dict.fromkeys(begun(flush) for flush in owed if flush.request not in requests)
+    due = [flush for status in participants for flush in _lost(status, last)]
+    due += [Flush(RangeKind.PREFIX, "", MERGE_FLUSH_MS)] if flushes_all else []
+    flushes += dict.fromkeys(begun(flush) for flush in due if flush.request not in requests)
     if outdated_below and all(flush.version != outdated_below for flush in flushes):
         flushes.append(Flush(RangeKind.PREFIX, "", MERGE_FLUSH_MS, outdated_below))
     if not _fits(flushes):  # One flush of everything stands for all. Members finish those that they know.
@@ -58,13 +58,13 @@ def next_flushes(
 def has_room(flushes: Sequence[Flush], asked: Sequence[Flush]) -> bool:
     """Whether the `asked` flushes may join the others. Applications share their pool by `Budget.room`."""
     for pool in {_pool(flush) for flush in asked}:
-        places, size = Budget("flushes", MAX_FLUSHES), Budget("patterns", MAX_PATTERN_BYTES)
+        count, size = Budget("flushes", MAX_FLUSHES), Budget("patterns", MAX_PATTERN_BYTES)
         for flush in (*flushes, *asked):
             if _pool(flush) == pool:
-                places.charge(flush.account, 1)
+                count.charge(flush.account, 1)
                 size.charge(flush.account, len(flush.pattern.encode()))
         accounts = {flush.account for flush in asked if _pool(flush) == pool}
-        if any(budget.room(account) < 0 for budget in (places, size) for account in accounts):
+        if any(budget.room(account) < 0 for budget in (count, size) for account in accounts):
             return False
     return True
 
@@ -108,7 +108,7 @@ def _continued(last: Configuration, reported: list[Flush], first_version: int) -
         measured[flush.version] = max(flush.elapsed_ms, measured.get(flush.version, 0))
     for flush in estimated(last, first_version >> LOGICAL_BITS):
         current = flush._replace(elapsed_ms=measured.get(flush.version, flush.elapsed_ms))
-        if is_carried(current) or last.reservation is not None:
+        if is_carried(current) or last.rebalancing_delay is not None:
             yield current
 
 

@@ -1,15 +1,16 @@
 """Decides when a node that was excluded counts as up to date again, while others are still behind.
 
 A node *lags* from its exclusion until it has caught up. Meanwhile it ranks behind the nodes that were well
-for longer, and their hints for it are *owed* to it. In a large cluster some node always lags, so neither a
+for longer, and their hints for it are *pending*. In a large cluster some node always lags, so neither a
 recovery nor a handoff waits for all of them. The rules, as in tests/model/replication.pml:
 
-1. A member recovers once it has done its own part, and no member owes it anything. It also waits for the
+1. A member recovers once it has done its own part, and no member has pending hints for it. It also waits for
+the
    excluded nodes that rank ahead of it, because they may have been its keys' primaries, with hints for it.
 2. A handoff can end while members lag. They then share the last rank, and so are in sync for the keys that
-   only they own. Therefore neither they nor these keys' earlier owners may owe them anything.
+   only they own. Therefore neither they nor these keys' earlier owners may have pending hints for them.
 
-Both wait while a member cannot tell whom it owes: see `Progress.has_backlog` and `dropped_hints`.
+Both wait while a member cannot tell who needs its hints: see `Progress.has_backlog` and `dropped_hints`.
 """
 
 from __future__ import annotations
@@ -36,8 +37,12 @@ def outranked(current: Configuration) -> set[str]:
 
 def recovered(current: Configuration, reports: Mapping[str, Progress]) -> set[str]:
     """Returns the lagging members that have caught up, by the `reports` of all members (rule 1)."""
-    unowed = (current.lagging & current.members).difference(*(each.owed for each in reports.values()))
-    return {each for each in unowed if reports[each].is_caught_up and not current.awaits_excluded(each)}
+    without_hints = (current.lagging & current.members).difference(
+        *(each.hint_recipients for each in reports.values())
+    )
+    return {
+        each for each in without_hints if reports[each].is_caught_up and not current.awaits_excluded(each)
+    }
 
 
 def with_ranks_restored(placed: Placement, current: Configuration) -> Placement:
@@ -57,13 +62,15 @@ def has_handed_off(current: Configuration, node_id: str, report: Progress) -> bo
     if not (current.is_moving and current.is_whole and report.handed_off == current.handoff):
         return False
     if node_id in current.lagging:
-        return not report.owed and current.is_in_target(node_id)
-    if report.owed and not (report.owed <= current.lagging and current.is_in_target(node_id)):
+        return not report.hint_recipients and current.is_in_target(node_id)
+    if report.hint_recipients and not (
+        report.hint_recipients <= current.lagging and current.is_in_target(node_id)
+    ):
         return False
-    # A reservation relies on the nodes of one failure domain owing each other nothing.
+    # A rebalancing delay relies on the nodes of one failure domain having no hints for each other.
     domains = current.target_domains
     return report.is_caught_up and all(
-        each in domains and domains[each] != domains[node_id] for each in report.owed
+        each in domains and domains[each] != domains[node_id] for each in report.hint_recipients
     )
 
 
@@ -71,7 +78,11 @@ def would_lose_writes(
     before: Placement, after: Placement, current: Configuration, reports: Mapping[str, Progress]
 ) -> bool:
     """Whether only lagging nodes own a key after a handoff, and an earlier owner may have a hint for it."""
-    if not (debts := {node_id: each.owed for node_id, each in reports.items() if each.owed}):
+    if not (
+        pending := {
+            node_id: each.hint_recipients for node_id, each in reports.items() if each.hint_recipients
+        }
+    ):
         return False
     old, new = shared_ring(before.ring), shared_ring(after.ring)
     may_be_anywhere = old.colocated != new.colocated or before.has_lost_keys()
@@ -80,21 +91,21 @@ def would_lose_writes(
         while position < end:
             earlier, position = old.arc_at(position, before.copies)
             if any(
-                debts[each].intersection(owners)
-                for each in debts.keys() & (debts if may_be_anywhere else earlier)
+                pending[each].intersection(owners)
+                for each in pending.keys() & (pending if may_be_anywhere else earlier)
             ):
                 return True
     return False
 
 
 def are_missed_keys_listed(current: Configuration, node_id: str, report: Progress) -> bool:
-    """Whether a member has done its part for `Reservation.is_replicated`, which is not recorded yet."""
+    """Whether a member has done its part for `RebalancingDelay.is_replicated`, which is not recorded yet."""
     return (
-        current.reservation is not None
-        and not current.reservation.is_replicated
+        current.rebalancing_delay is not None
+        and not current.rebalancing_delay.is_replicated
         and bool(current.away)
         and current.is_whole
-        and report.owed.isdisjoint(current.reservation.absentees)
+        and report.hint_recipients.isdisjoint(current.rebalancing_delay.absent_nodes)
         and (report.is_caught_up or node_id in current.lagging)
     )
 
@@ -103,7 +114,10 @@ def may_advance(current: Configuration, node_id: str, report: Progress) -> bool:
     """Whether a member has done its part of something that a term must record, so that it should poll."""
     if report.dropped_hints or report.has_backlog:
         return report.dropped_hints and current.is_whole
-    unowed = (current.lagging & current.members) - report.owed
-    if any((report.is_caught_up or each != node_id) and not current.awaits_excluded(each) for each in unowed):
+    without_hints = (current.lagging & current.members) - report.hint_recipients
+    if any(
+        (report.is_caught_up or each != node_id) and not current.awaits_excluded(each)
+        for each in without_hints
+    ):
         return True
     return has_handed_off(current, node_id, report) or are_missed_keys_listed(current, node_id, report)

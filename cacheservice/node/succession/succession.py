@@ -27,7 +27,7 @@ participants have accepted it (agreement.py). These are all the rules, in the wo
    with its final snapshots, meets the others in the same way (`Status.continues`).
 6. Only an operator gives up a missing disk with journaled or strict entries, even if its node is back with
    another. Keys that have lost their up-to-date disks are merged once all `Placement.holders` are present.
-7. While the places of absent nodes are reserved, volatile keys keep their placement (delayed_rebalancing.py).
+7. While rebalancing is delayed for absent nodes, volatile keys keep their placement (delayed_rebalancing.py).
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
@@ -52,7 +52,7 @@ from cacheservice.node.cluster.configuration import (
     MemberRecord,
     Placement,
     Progress,
-    Reservation,
+    RebalancingDelay,
     Status,
     Voters,
     copies_in,
@@ -62,8 +62,8 @@ from cacheservice.node.cluster.configuration import (
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.succession.delayed_rebalancing import (
     after_handoff,
-    next_reservation,
-    with_absentees_away,
+    next_delay,
+    with_absent_nodes_away,
     with_entries_of,
 )
 from cacheservice.node.succession.flushes import next_flushes
@@ -101,8 +101,8 @@ class Survey:
     """Whether seeds are missing; see joining.py. It matters only to processes that have had no majority."""
     min_members: int = 0
     """Fewer participants go on only as a majority."""
-    expired_reservation: int = 0
-    """The `Reservation.since` of a reservation whose time is up, or one of whose absentees has crashed."""
+    expired_delay: int = 0
+    """The `RebalancingDelay.since` of a delay whose time is up, or one of whose absent nodes has crashed."""
 
     def accepted(self) -> list[Configuration]:
         """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
@@ -298,7 +298,7 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
             for guarantee, placed in each.placements.items()
         }
         handoff = each.handoff, each.is_moving, each.lagging
-        return each.records, handoff, each.reservation, each.unsent_to, quorums
+        return each.records, handoff, each.rebalancing_delay, each.unsent_to, quorums
 
     return not after.begins_flush and outline(before) == outline(after)
 
@@ -375,8 +375,8 @@ class _Succession:
         next_ = self._draft(live, merge)
         if next_ is None:
             return None
-        reservation = None if merge.losers else self._reservation(next_, quorums[Guarantee.VOLATILE])
-        next_ = replace(next_, reservation=reservation)
+        delay = None if merge.losers else self._rebalancing_delay(next_, quorums[Guarantee.VOLATILE])
+        next_ = replace(next_, rebalancing_delay=delay)
         next_ = replace(next_, lagging=self._lagging(next_))
         if merge.losers or self._needs_handoff(next_):
             next_ = self._with_handoff(next_, keeps_hints=not merge.losers and self._keeps_hints(next_))
@@ -441,16 +441,14 @@ class _Succession:
             lost_in=self._term if is_restored else last.lost_in,
         )
 
-    def _reservation(self, draft: Configuration, quorum: Quorum) -> Reservation | None:
+    def _rebalancing_delay(self, draft: Configuration, quorum: Quorum) -> RebalancingDelay | None:
         survey, last = self._survey, self._last
         if self._is_cold or survey.settings_differ() or not draft.placements.keys() <= last.placements.keys():
             return None
-        found = next_reservation(
-            last, draft, self._present, survey.ended(), is_majority=quorum is Quorum.MAJORITY
-        )
-        if found is None or found.since == survey.expired_reservation:
+        found = next_delay(last, draft, self._present, survey.ended(), is_majority=quorum is Quorum.MAJORITY)
+        if found is None or found.since == survey.expired_delay:
             return None
-        return found if survey.forgotten.isdisjoint(found.absentees) else None
+        return found if survey.forgotten.isdisjoint(found.absent_nodes) else None
 
     def _lagging(self, draft: Configuration) -> frozenset[str]:
         """Returns the nodes that have lagged so far, and those whose membership is or was interrupted."""
@@ -466,11 +464,11 @@ class _Succession:
         """Begins a handoff. Unless it `keeps_hints`, only its end gives nodes their earlier ranks back."""
         placements, lagging = dict(next_.placements), next_.lagging
         for guarantee, placed in () if keeps_hints else next_.placements.items():
-            if not (guarantee is Guarantee.VOLATILE and next_.keeps_places):
+            if not (guarantee is Guarantee.VOLATILE and next_.delays_rebalancing):
                 placements[guarantee] = replace(placed, ranks_after_hints=placed.ranks)
-        if next_.reservation is not None:  # Absentees that return get their missed keys first.
+        if next_.rebalancing_delay is not None:  # Absent nodes that return get their missed keys first.
             lagging |= (
-                next_.reservation.absentees.keys() & next_.records.keys()
+                next_.rebalancing_delay.absent_nodes.keys() & next_.records.keys()
             ) - next_.volatile.disks.keys()
         elif not keeps_hints:
             lagging -= next_.members
@@ -478,10 +476,10 @@ class _Succession:
             next_,
             placements=placements,
             handoff=self._term,
-            partial_after=self._last.full_handoff if next_.keeps_places else 0,
+            partial_after=self._last.full_handoff if next_.delays_rebalancing else 0,
             is_moving=True,
             lagging=lagging,
-            hints_since=next_.hints_since if keeps_hints or next_.keeps_places else self._term,
+            hints_since=next_.hints_since if keeps_hints or next_.delays_rebalancing else self._term,
         )
 
     def _keeps_hints(self, next_: Configuration) -> bool:
@@ -489,7 +487,7 @@ class _Succession:
         last = self._last
         entering = next_.records.keys() - last.records.keys()
         return (
-            not (self._failing or last.reservation)
+            not (self._failing or last.rebalancing_delay)
             and _processes(last).items() <= _processes(next_).items()
             and not any(each.progress.dropped_hints for each in self._present.values())
             # Such a node cannot recover, and so would never do its part.
@@ -780,10 +778,14 @@ class _Succession:
             return rank, _Standing.REJOINED if records[node_id].joined == self._term else _Standing.UNBROKEN
 
         ranks = dense_ranks({each: standing(each) for each in placed.ranks})
-        # A stand-in's files may have entries from an earlier reservation.
-        stand_ins = placed.stand_ins if guarantee is Guarantee.VOLATILE and not self._is_cold else ()
+        # A temporary replica's files may have entries from an earlier rebalancing delay.
+        temporary_replicas = (
+            placed.temporary_replicas if guarantee is Guarantee.VOLATILE and not self._is_cold else ()
+        )
         holders = self._holders(guarantee, placed)
-        return replace(placed, disks=disks, ranks=ranks, holders=holders, stand_ins=stand_ins)
+        return replace(
+            placed, disks=disks, ranks=ranks, holders=holders, temporary_replicas=temporary_replicas
+        )
 
     def _needs_handoff(self, next_: Configuration) -> bool:
         """Whether hints cannot bring all owners in the target ring up to date."""
@@ -795,7 +797,7 @@ class _Succession:
         }
         return (
             next_.target != last.target
-            or next_.keeps_places != last.keeps_places
+            or next_.delays_rebalancing != last.delays_rebalancing
             or _processes(next_) != _processes(last)
             or any(
                 (placed.disks, placed.holders) != served.get(each)
@@ -818,15 +820,15 @@ class _Succession:
             return next_
         if caught_up := recovered(next_, reports):
             next_, live = replace(next_, lagging=next_.lagging - caught_up), dict(next_.placements)
-            if next_.keeps_places:
+            if next_.delays_rebalancing:
                 live[Guarantee.VOLATILE] = with_entries_of(
                     next_.volatile, {each: next_.records[each] for each in caught_up}
                 )
             next_ = replace(next_, placements={each: with_ranks_restored(live[each], next_) for each in live})
         if all(has_handed_off(next_, *each) for each in reports.items()):
             next_ = self._after_handoff(next_, reports) or next_
-        if next_.reservation and all(are_missed_keys_listed(next_, *each) for each in reports.items()):
-            next_ = replace(next_, reservation=replace(next_.reservation, is_replicated=True))
+        if next_.rebalancing_delay and all(are_missed_keys_listed(next_, *each) for each in reports.items()):
+            next_ = replace(next_, rebalancing_delay=replace(next_.rebalancing_delay, is_replicated=True))
         return next_
 
     def _after_handoff(self, next_: Configuration, reports: Mapping[str, Progress]) -> Configuration | None:
@@ -835,16 +837,16 @@ class _Succession:
         if any(placed.has_lost_keys() for placed in live.values()):
             next_ = replace(next_, lost_in=self._term, lost_version=self._first_version)
         staying = {each.node_id: records[each.node_id] for each in target}
-        needed, next_ = set(staying), replace(next_, reservation=after_handoff(next_))
+        needed, next_ = set(staying), replace(next_, rebalancing_delay=after_handoff(next_))
         if next_.lagging and self._lacks_room():
             return None  # Journaled keys keep their ranks, which hints would then no longer restore.
         for guarantee, placed in next_.placements.items():
             keeps_owners = guarantee is Guarantee.DURABLE and self._lacks_room()
             if placed.awaited(staying if keeps_owners else records):
                 needed.update(placed.disks)
-            elif guarantee is Guarantee.VOLATILE and next_.keeps_places:
+            elif guarantee is Guarantee.VOLATILE and next_.delays_rebalancing:
                 live[guarantee] = replace(
-                    with_absentees_away(placed, staying, next_.lagging), stand_ins=target
+                    with_absent_nodes_away(placed, staying, next_.lagging), temporary_replicas=target
                 )
             elif keeps_owners:  # The nodes that leave fall behind, as if they had crashed.
                 ranked = self._ranked(guarantee, placed, staying)
@@ -858,8 +860,8 @@ class _Succession:
                 )
         records = {node_id: record for node_id, record in records.items() if node_id in needed}
         next_ = replace(next_, records=records, placements=live, is_moving=False)
-        if next_.keeps_places and records.keys() != staying.keys():  # A node cannot step aside after all.
-            return self._with_handoff(replace(next_, reservation=None), keeps_hints=False)
+        if next_.delays_rebalancing and records.keys() != staying.keys():  # A node has to drain after all.
+            return self._with_handoff(replace(next_, rebalancing_delay=None), keeps_hints=False)
         return next_
 
     def _elected(
@@ -1000,5 +1002,5 @@ def _placed_by(
         ranks=ranks,
         ranks_after_hints=ranks,
         holders=holders,
-        stand_ins=(),
+        temporary_replicas=(),
     )

@@ -256,7 +256,7 @@ class RangeTombstone(NamedTuple):
     version: int
 
 
-class Ramp(NamedTuple):
+class RunningFlush(NamedTuple):
     """A gradual flush in progress: a range tombstone that takes effect for each key at another moment."""
 
     tombstone: RangeTombstone
@@ -265,10 +265,10 @@ class Ramp(NamedTuple):
     over_ms: int
 
 
-def _moment(ramp: Ramp, key: str) -> int:
+def _moment(running: RunningFlush, key: str) -> int:
     """Returns the time at which a gradual flush invalidates the key."""
     # The seed makes the moment independent of the key's place in the ring.
-    return ramp.began + 1 + xxh3_64_intdigest(key.encode("utf-8", "surrogatepass"), 1) % ramp.over_ms
+    return running.began + 1 + xxh3_64_intdigest(key.encode("utf-8", "surrogatepass"), 1) % running.over_ms
 
 
 class Applied(NamedTuple):
@@ -355,8 +355,8 @@ class RangeTombstones:
         """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
         self.dropped_until = 0
         """Highest serial number of those among them that other nodes may need."""
-        self._reserved_at: int | None = None
-        """The time at which a reservation began. What its absentees may have missed does not expire."""
+        self._delayed_at: int | None = None
+        """Since when rebalancing is delayed. What the absent nodes may have missed does not expire."""
         self._forgotten: dict[tuple[RangeKind, str], int] = {}
         """Highest version of the dropped range tombstones, by kind and by their application's key prefix."""
         self._doubted_until: dict[tuple[RangeKind, str], int] = {}
@@ -365,8 +365,8 @@ class RangeTombstones:
         """Their tags, and the `_key_class` of their prefixes. An entry is in doubt only if both say so."""
         self._highest = 0
         self._overflows_until = clock.now_ms()
-        self.ramps: list[Ramp] = []
-        self.ramped_until = 0
+        self.running_flushes: list[RunningFlush] = []
+        self.flushed_until = 0
         """Gradual flushes cover the keys whose moment is at or before this time. `Flusher` advances it."""
         self._clock = clock
         self._unswept = unswept
@@ -403,18 +403,18 @@ class RangeTombstones:
         self._table.budget.is_exempt = False
         self._table.trim()
 
-    def reservation_changed(self, *, is_reserved: bool) -> None:
-        """Notes that a reservation has begun now, or that none is left."""
-        self._reserved_at = self._clock.now_ms() if is_reserved else None
+    def delay_changed(self, *, is_delayed: bool) -> None:
+        """Notes that a rebalancing delay has begun now, or that none is left."""
+        self._delayed_at = self._clock.now_ms() if is_delayed else None
 
-    def reset_ramps(self, now: int) -> None:
-        """Lets the moments up to `now` pass, and forgets all ramps. The caller adds those that go on."""
-        self.ramped_until = now
-        self.ramps = []
+    def reset_flushes(self, now: int) -> None:
+        """Lets the moments up to `now` pass, and forgets all flushes. The caller adds those that go on."""
+        self.flushed_until = now
+        self.running_flushes = []
 
-    def add_ramp(self, ramp: Ramp) -> None:
-        """Covers the keys of a gradual flush whose moments have passed, until `reset_ramps`."""
-        self.ramps.append(ramp)
+    def add_flush(self, running: RunningFlush) -> None:
+        """Covers the keys of a gradual flush whose moments have passed, until `reset_flushes`."""
+        self.running_flushes.append(running)
 
     def add(self, tombstone: RangeTombstone) -> bool:
         """Records an invalidation; returns False if it, or a later one of its tag or prefix, is known."""
@@ -461,10 +461,10 @@ class RangeTombstones:
     def above(self, key: str, tags: Sequence[str] = ()) -> int:
         """Returns the version up to which an entry with that key and these tags is invalid, or 0."""
         highest = 0
-        for ramp in self.ramps:
-            if self.matches(ramp.tombstone, key, tags) and _moment(ramp, key) <= self.ramped_until:
+        for running in self.running_flushes:
+            if self.matches(running.tombstone, key, tags) and _moment(running, key) <= self.flushed_until:
                 # The entries that last until the end have this source version; see `SourceVersions`.
-                highest = max(highest, ramp.tombstone.version - 1)
+                highest = max(highest, running.tombstone.version - 1)
         if self.forgotten and self._unswept is not None:
             highest = max(highest, self._unswept(key, tags))
         key_length = len(key)
@@ -486,21 +486,21 @@ class RangeTombstones:
         return self.above(key, tags_of(packed)) >= source_version_of(packed)
 
     def moment_of(self, key: str, packed: bytes) -> int | None:
-        """Returns the time from which a ramp makes the entry invalid; None if none does."""
+        """Returns the time from which a gradual flush makes the entry invalid; None if none does."""
         source = source_version_of(packed)
         earliest: int | None = None
-        for ramp in self.ramps:
-            if source < ramp.tombstone.version and self.matches(ramp.tombstone, key, tags_of(packed)):
-                moment = _moment(ramp, key)
+        for running in self.running_flushes:
+            if source < running.tombstone.version and self.matches(running.tombstone, key, tags_of(packed)):
+                moment = _moment(running, key)
                 earliest = moment if earliest is None else min(earliest, moment)
         return earliest
 
     def flushed_by(self, key: str, tags: Sequence[str], source: int) -> int:
         """Returns the lowest version of the flushes in progress that will remove such an entry, or 0."""
         lowest = 0
-        for ramp in self.ramps:
-            if source <= ramp.tombstone.version and self.matches(ramp.tombstone, key, tags):
-                lowest = min(lowest or ramp.tombstone.version, ramp.tombstone.version)
+        for running in self.running_flushes:
+            if source <= running.tombstone.version and self.matches(running.tombstone, key, tags):
+                lowest = min(lowest or running.tombstone.version, running.tombstone.version)
         return lowest
 
     def matches(self, tombstone: RangeTombstone, key: str, tags: Sequence[str]) -> bool:
@@ -585,8 +585,8 @@ class RangeTombstones:
         """Drops a bounded number of expired range tombstones; returns whether there may be more."""
         now = self._clock.now_ms()
         self._doubted_names.expire(now)
-        if self._reserved_at is not None:  # An absentee may have been excluded for a while before.
-            now = min(now, self._reserved_at + RANGE_TOMBSTONE_MS // 2)
+        if self._delayed_at is not None:  # An absent node may have been excluded for a while before.
+            now = min(now, self._delayed_at + RANGE_TOMBSTONE_MS // 2)
         return self._table.count > 0 and self._table.expire(now)
 
     def _dropped(self, name: str, version: int, time: int) -> None:

@@ -117,7 +117,7 @@ class Keyspace:
         It includes the term, because a new term may roll back a write and so restore the watched version. It
         includes the number of a missing key's absence, because the key may be created and expire again.
         """
-        absence = 0 if self.kind(key) else self._shard.absences.number_of(key)
+        absence = 0 if self.kind(key) else self._shard.missing_keys.number_of(key)
         fields = 0
         if self.kind(key) == "hash":
             fields = self.collection(key).as_hash().size

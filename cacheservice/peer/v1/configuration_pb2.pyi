@@ -298,7 +298,7 @@ Global___Placement: _TypeAlias = Placement  # noqa: Y015
 
 @_typing.final
 class Absentee(_message.Message):
-    """A node whose place is reserved."""
+    """A node for which rebalancing is delayed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -310,7 +310,7 @@ class Absentee(_message.Message):
     disk: _builtins.int
     """Its MemberRecord.disk."""
     is_restarting: _builtins.bool
-    """True if it has stepped aside, so that the end of its process is no crash."""
+    """True if it restarts gracefully, so that the end of its process is no crash."""
     def __init__(
         self,
         *,
@@ -371,7 +371,7 @@ class Reservation(_message.Message):
 
     @_builtins.property
     def absentees(self) -> _containers.MessageMap[_builtins.str, Global___Absentee]:
-        """The nodes that step aside, are away, or have returned before the others."""
+        """The nodes that begin a graceful restart, are away, or have returned before the others."""
 
     @_builtins.property
     def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -835,12 +835,12 @@ class NodeStatus(_message.Message):
     replacement_ms: _builtins.int
     """About how long it would take to replace it."""
     restart_ms: _builtins.int
-    """While it leaves: for how long it asks for its place to be reserved; 0 if it drains."""
+    """While it leaves: for how long it asks that rebalancing be delayed; 0 if it drains."""
     resumed_process: _builtins.int
     """The Absentee.process whose whole state it has restored; otherwise 0."""
     retention_digest: _builtins.int
     """A checksum of the namespaces whose entries a partial handoff moves; 0 from a version that does not send it.
-    No place is reserved while the nodes' checksums differ.
+    Rebalancing is not delayed while the nodes' checksums differ.
     """
     @_builtins.property
     def ring_member(self) -> Global___RingMember:

@@ -12,7 +12,7 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.batches.columns import without_rows
-from cacheservice.node.cluster.transport import Origin
+from cacheservice.node.cluster.transport import BroadcastHeader
 from cacheservice.node.loading.messages import Demand, Loan, Report
 from cacheservice.node.operations import (
     Operation,
@@ -136,14 +136,15 @@ def result_from_proto(result: peer_pb2.OperationResult) -> Result:
     return from_status(result.error) if kind == "error" else decode.key_result(kind, result)
 
 
-def origin_to_proto(origin: Origin) -> peer_pb2.InvalidationOrigin:
-    fields = origin._asdict()
+def broadcast_to_proto(header: BroadcastHeader) -> peer_pb2.InvalidationOrigin:
+    # The protocol's frozen name for it is no origin in the sense of a database.
+    fields = header._asdict()
     del fields["node_id"]  # The header has it.
     return peer_pb2.InvalidationOrigin(**fields)
 
 
-def origin_from_proto(node_id: str, sent: peer_pb2.InvalidationOrigin) -> Origin:
-    return Origin(
+def broadcast_from_proto(node_id: str, sent: peer_pb2.InvalidationOrigin) -> BroadcastHeader:
+    return BroadcastHeader(
         node_id, sent.process, sent.term, sent.settled_below, sent.number, sent.began_in, sent.is_for_relay
     )
 

@@ -8,7 +8,7 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import PREFIX, TAG, WARMING
-from cacheservice.node.regions.messages import Action, Cursor, Fingerprint, Request, Response
+from cacheservice.node.regions.messages import Action, Fingerprint, Request, Response, WarmingCursor
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import decode, outbox_records, replication
 from cacheservice.server.codecs.columns import are_plain, listed
@@ -90,7 +90,7 @@ def _check_sizes(**fields: Sized) -> None:
             raise InvalidArgument.of(field, f"at most {MAX_BATCH} elements", str(len(items)))
 
 
-def _cursor_to_proto(cursor: Cursor | None) -> peer_pb2.RegionCursor | None:
+def _cursor_to_proto(cursor: WarmingCursor | None) -> peer_pb2.RegionCursor | None:
     if cursor is None:
         return None
     position = cursor.position.to_bytes(16)
@@ -99,5 +99,5 @@ def _cursor_to_proto(cursor: Cursor | None) -> peer_pb2.RegionCursor | None:
     )
 
 
-def _cursor(message: peer_pb2.RegionCursor) -> Cursor:
-    return Cursor(message.part, message.node_id, int.from_bytes(message.position[:16]), message.offset)
+def _cursor(message: peer_pb2.RegionCursor) -> WarmingCursor:
+    return WarmingCursor(message.part, message.node_id, int.from_bytes(message.position[:16]), message.offset)

@@ -7,7 +7,7 @@ from typing import Final
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.pubsub.backlog import NO_POSITION, Delivery, MessagePosition, Source, TopicPattern
-from cacheservice.node.pubsub.transport import Interest, Step
+from cacheservice.node.pubsub.transport import Interest, MoveStep
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs.decode import key_
 from cacheservice.v1 import topics_pb2 as pb
@@ -94,10 +94,10 @@ def interests(message: peer_pb2.TopicSession) -> list[Interest]:
     ]
 
 
-def step(message: peer_pb2.TopicStep) -> Step:
-    if not Step.PAUSED <= message.step <= Step.SUBSCRIBED:
-        raise InvalidArgument.of("step", f"{Step.PAUSED:d} to {Step.SUBSCRIBED:d}", str(message.step))
-    return Step(message.step)
+def step(message: peer_pb2.TopicStep) -> MoveStep:
+    if not MoveStep.PAUSED <= message.step <= MoveStep.SUBSCRIBED:
+        raise InvalidArgument.of("step", f"{MoveStep.PAUSED:d} to {MoveStep.SUBSCRIBED:d}", str(message.step))
+    return MoveStep(message.step)
 
 
 def positions_to_proto(positions: Sequence[tuple[str, MessagePosition]]) -> peer_pb2.TopicPositions:

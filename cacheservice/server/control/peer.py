@@ -190,15 +190,15 @@ class PeerServicer:
         return _Response()
 
     async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        origin = None
+        broadcast = None
         if request.invalidate.HasField("origin"):
-            origin = peer_codec.origin_from_proto(request.header.from_node, request.invalidate.origin)
-        if request.invalidate.range_tombstones or origin is None:
+            broadcast = peer_codec.broadcast_from_proto(request.header.from_node, request.invalidate.origin)
+        if request.invalidate.range_tombstones or broadcast is None:
             decode.batch_size("range_tombstones", request.invalidate.range_tombstones)
         tombstones = list(map(peer_codec.range_tombstone_from_proto, request.invalidate.range_tombstones))
         CALLER.set(request.invalidate.caller)
         applied = await self._node.invalidations.apply(
-            tombstones, request.timeout_ms or self._default_timeout_ms, origin
+            tombstones, request.timeout_ms or self._default_timeout_ms, broadcast
         )
         fields = applied._asdict()
         return _Response(invalidate=peer_pb2.InvalidateResponse(removed_by=fields.pop("removed"), **fields))

@@ -458,7 +458,7 @@ class NodeMetrics:
             "cacheservice.reservation.remaining",
             "s",
             "Time for which a silent or restarting node is still awaited; 0 if none is.",
-            (node.agreement.absences.reservation_left_ms() or 0) / 1_000,
+            (node.agreement.absences.delay_left_ms() or 0) / 1_000,
         )
         estimate = node.estimator.cluster or Estimate(done=1.0, left_ms=0)
         series.gauge(

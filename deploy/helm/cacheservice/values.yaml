@@ -37,7 +37,7 @@ settings:
   # Pods that are cut off from most others, or start without them, serve possibly outdated values after some seconds.
   # To refuse all calls instead, give a majority of the pods here (docs/operations/runbook.md).
   # min_members: 2
-  # With persistence: how long the others keep the place of a pod that restarts; by default 120, and 180 for each GiB of
+  # With persistence: how long the others delay rebalancing for a pod that restarts; by default 120, and 180 for each GiB of
   # max_memory. With 0, a stopping pod hands over all its entries instead (docs/operations/restarts.md).
   # restart_seconds: 300
   # Stampede protection for Redis clients, here or for a namespace (docs/reference/redis-protocol.md).

@@ -220,7 +220,7 @@ def use(address: str, shop: Tls, login: Tls, is_over: Event) -> None:
 
 @contextmanager
 def maybe_unavailable() -> Iterator[None]:
-    """Nodes that stood still refuse writes for a moment, and the last test kills an owner."""
+    """Nodes that paused refuse writes for a moment, and the last test kills an owner."""
     try:
         with suppress(Unavailable):
             yield

@@ -85,7 +85,7 @@ async def lose_large_packets(cluster: Cluster) -> None:
 
 
 async def stall_each(cluster: Cluster) -> None:
-    """Each node stands still for 0.7 s after about every 2 s, regardless of the others."""
+    """Each node pauses for 0.7 s after about every 2 s, regardless of the others."""
     deadline = time.monotonic() + 25
 
     async def stall(host: int) -> None:

@@ -169,7 +169,7 @@ class Story:
         await self._with_link_fault(change())
 
     async def stall(self) -> None:
-        """A node stands still or loses its cluster, and is deposed. It still reaches the other regions."""
+        """A node pauses or loses its cluster, and is deposed. It still reaches the other regions."""
         seconds = self._random.choice((0.8, 2, 4, 9))
         fault = self._depose(still=seconds) if self._random.random() < 0.5 else self._depose(cut=seconds)
         await self._with_link_fault(fault)
@@ -190,7 +190,7 @@ class Story:
             self._set_links([(here, there)], "refuses", False)
 
     async def paused(self) -> None:
-        """A node stands still with values in its queue. It wakes up deposed, but before its lease ends."""
+        """A node pauses with values in its queue. It wakes up deposed, but before its lease ends."""
         workload, here = self._workload, self._victim.name
         keys = [key for key in KEYS if key.startswith(COPY)]
         for region in self.regions.values():  # All must happen within the read lease.
@@ -299,7 +299,7 @@ class Story:
         await self._pause(2)
 
     async def _depose(self, *, still: float = 0, cut: float = 0) -> None:
-        """For so many seconds from now, a node stands still, and is cut off from its cluster."""
+        """For so many seconds from now, a node pauses, and is cut off from its cluster."""
         region = self._victim
         host, *others = self._random.sample(list(region.nodes.values()), len(region.nodes))
         lease = READ_LEASE_MS / 1_000

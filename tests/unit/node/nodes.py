@@ -147,7 +147,7 @@ class Cluster:
                 and node.ownership.is_serving()
                 and node.ownership.configuration.members == self.nodes.keys()
                 and (progress := node.progress()).is_caught_up
-                and not (progress.owed or progress.has_backlog)
+                and not (progress.hint_recipients or progress.has_backlog)
                 and not (node.handoff.has_unowned or node.agreement.unreachable.keys() & self.nodes)
                 for node in self.nodes.values()
             )

@@ -1,4 +1,4 @@
-"""A node with real files steps aside, and only its final snapshot lets it return by what it has missed."""
+"""A node with real files restarts gracefully. Only its final snapshot spares it a full handoff."""
 
 from __future__ import annotations
 

@@ -93,12 +93,12 @@ def pretend_keys_move_in(server: NodeServer, delay_ms: int) -> int:
 
 
 def pretend_stall(server: NodeServer) -> None:
-    """As if the process had stood still until now."""
+    """As if the process had paused until now."""
     server._node.ownership._ran_at -= 10_000
 
 
 def recognize_stall(server: NodeServer) -> None:
-    """As if the process had stood still until now, and other input had come first."""
+    """As if the process had paused until now, and other input had come first."""
     pretend_stall(server)
     server._pool.before_input()
 

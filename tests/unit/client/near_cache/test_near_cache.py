@@ -382,7 +382,7 @@ async def test_without_watch_nothing_is_served(cluster: Cluster, routing: Routin
 
 @pytest.fixture
 async def threads(cluster: Cluster) -> AsyncIterator[SyncClient]:
-    """A SyncClient with copies of the keys a and b, whose background thread stands still."""
+    """A SyncClient with copies of the keys a and b, whose background thread pauses."""
     await cluster.start("n1")
     await (await cluster.client()).set_many({"a": b"1", "b": b"2"})
     cache: SyncClient = SyncClient(cluster.address("n1"), timeout=20, near_cache=NearCache())

@@ -17,8 +17,8 @@ from cacheservice.node.collections.large import Delta, Large, Summary, decode_de
 from cacheservice.node.collections.parts import CopyProgress
 from cacheservice.node.collections.tree import (
     EMPTY,
-    Node,
     Splice,
+    Subtree,
     encode_row,
     rows_between,
     spliced,
@@ -49,11 +49,11 @@ def draw_splices(data: st.DataObject, model: list[bytes]) -> list[Splice]:
     return [(start, stop, b"".join(rows)) for start, stop, rows in cuts]
 
 
-def whole(node: Node) -> bytes:
+def whole(node: Subtree) -> bytes:
     return rows_between(node, 0, node.count)
 
 
-def height_of(node: Node) -> int:
+def height_of(node: Subtree) -> int:
     """Checks the bounds of a subtree, and that all of its leaves are equally deep."""
     if not node.children:
         assert node.count == tree.count_rows(node.data)
@@ -168,7 +168,7 @@ def test_the_backlog_leads_forward_from_any_revision_and_back(data: st.DataObjec
 @settings(max_examples=examples(30))
 @given(st.data())
 def test_the_unshared_memory_is_that_of_the_nodes_that_only_the_old_tree_has(data: st.DataObject) -> None:
-    def nodes(tree: Node) -> set[Node]:
+    def nodes(tree: Subtree) -> set[Subtree]:
         return {tree}.union(*map(nodes, tree.children))
 
     models: tuple[list[bytes], list[bytes]] = ([], [])

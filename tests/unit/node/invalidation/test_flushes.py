@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.node.cluster.configuration import Configuration, Flush, Progress, Status
 from cacheservice.node.invalidation import flusher
-from cacheservice.node.invalidation.flusher import SLOT_MS, Schedule
+from cacheservice.node.invalidation.flusher import SLOT_MS, RemovalSchedule
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.succession.flushes import MAX_FLUSHES, MAX_PATTERN_BYTES, next_flushes
 from cacheservice.node.tombstones.tombstones import RangeKind
@@ -44,7 +44,7 @@ def test_applications_leave_room_for_each_other_and_take_none_of_the_operators(p
 
 def test_a_full_schedule_keeps_the_earliest_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flusher, "MAX_SCHEDULE_BYTES", 100)
-    schedule, slots = Schedule(Budgets()), {f"ключ\0{each}": each * 7 % 100 for each in range(100)}
+    schedule, slots = RemovalSchedule(Budgets()), {f"ключ\0{each}": each * 7 % 100 for each in range(100)}
     schedule.restart(0)
     for key, slot in slots.items():
         schedule.add(key, slot * SLOT_MS)

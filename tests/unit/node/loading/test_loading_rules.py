@@ -23,7 +23,7 @@ from cacheservice.node.operations import (
     Set,
 )
 from cacheservice.node.shard import merging, reading
-from cacheservice.node.tombstones.tombstones import Ramp, RangeKind, RangeTombstone
+from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone, RunningFlush
 from cacheservice.node.tombstones.unswept import Sweep
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1.collections_pb2 import SetRemoveRequest
@@ -43,7 +43,7 @@ def invalidate(at: Fixture, pattern: str = "t", kind: RangeKind = RangeKind.TAG)
 
 def flush(at: Fixture) -> None:
     tombstone = RangeTombstone(RangeKind.FLUSHED_TAG, "t", at.shard.next_version())
-    at.shard.range_tombstones.ramps = [Ramp(tombstone, at.clock.now_ms(), 60_000)]
+    at.shard.range_tombstones.running_flushes = [RunningFlush(tombstone, at.clock.now_ms(), 60_000)]
 
 
 def second_load(at: Fixture) -> tuple[int, bytes, int]:

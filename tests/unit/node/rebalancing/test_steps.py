@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from cacheservice.errors import NotReady
-from cacheservice.node.cluster.configuration import Absentee, Reservation
+from cacheservice.node.cluster.configuration import AbsentNode, RebalancingDelay
 from cacheservice.node.node import Node
 from cacheservice.node.operations import ABSENCE, Change, Set
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, MESSAGE_WEIGHT, batches
@@ -74,7 +74,9 @@ async def test_a_restarted_node_keeps_its_entries_by_the_reserved_ring() -> None
     after_loss = replace(
         before,
         placements={kind: replace(each, ring=others) for kind, each in before.placements.items()},
-        reservation=Reservation(before.term, before.target, dict.fromkeys(["n1", "n2"], Absentee(1, 1))),
+        rebalancing_delay=RebalancingDelay(
+            before.term, before.target, dict.fromkeys(["n1", "n2"], AbsentNode(1, 1))
+        ),
     )
     await node.handoff.resume(after_loss)
     assert set() < set(node.shard.store) == own < set(KEYS)

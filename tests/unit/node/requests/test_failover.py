@@ -136,13 +136,13 @@ async def test_an_owner_that_is_down_has_done_nothing_so_all_is_tried_elsewhere(
 
 async def test_the_next_node_stands_in_for_a_replica_that_is_down(cluster: Cluster) -> None:
     key = key_owned_by("n2", "n3")
-    stand_in = RING.owners(key, 3)[2]
+    temporary_replica = RING.owners(key, 3)[2]
     cluster.crash("n3")
     for attempt in (b"not known to be down", b"avoided"):
         answer = await cluster.one("n2", Set(key, attempt, min_replicas=2))
         assert isinstance(answer, SetResult)
         assert answer.replicas == 2
-        assert cluster.holders(key) == {"n2", stand_in}
+        assert cluster.holders(key) == {"n2", temporary_replica}
     assert len(cluster.nodes["n2"].replicator.hints) == 1
 
 

@@ -422,4 +422,4 @@ def test_no_place_is_reserved_while_nodes_are_known_to_retain_different_keys(
     nodes = Nodes("abcd")
     nodes.update("abc", retention_digest=7)
     nodes.update("d", retention_digest=digest, ring_member=None, is_leaving=True, restart_ms=1_000)
-    assert nodes.elect("abcd").keeps_places == is_reserved
+    assert nodes.elect("abcd").delays_rebalancing == is_reserved

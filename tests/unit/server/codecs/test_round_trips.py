@@ -38,7 +38,7 @@ from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.outbox_records import TAG, VALUE, OutboxRecord
 from cacheservice.node.pubsub.backlog import Delivery, MessagePosition, TopicPattern
 from cacheservice.node.pubsub.transport import Interest
-from cacheservice.node.regions.messages import Action, Cursor, Fingerprint, Request, Response
+from cacheservice.node.regions.messages import Action, Fingerprint, Request, Response, WarmingCursor
 from cacheservice.node.shard import reading, writing
 from cacheservice.node.shard.completions import pack_result, unpack_result
 from cacheservice.node.shard.shard import Shard
@@ -344,7 +344,7 @@ def test_messages_between_regions_keep_their_fields() -> None:
         "records": records * 2,
         "entries": [ops.Change.of("k", ENTRY())],
         "clocks": {1: 2},
-        "cursor": filled(Cursor, count(1), True),
+        "cursor": filled(WarmingCursor, count(1), True),
         "fingerprints": {"k": filled(Fingerprint, count(1), True)},
         "acked_below": {"us": 5},
         "refused": [1],

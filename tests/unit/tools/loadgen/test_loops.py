@@ -77,7 +77,7 @@ def open_loop(server: Server, clock: VirtualClock, callers: int, interval: float
 
 @pytest.mark.slow
 def test_a_pause_of_the_server_is_seen_in_the_open_loop_alone() -> None:
-    """10 s of 1,000 operations a second, in which the server stands still for a second: so a tenth of them
+    """10 s of 1,000 operations a second, in which the server pauses for a second: so a tenth of them
     waits, evenly spread from a second down to nothing."""
 
     async def closed() -> Histogram:
