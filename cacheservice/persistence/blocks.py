@@ -384,7 +384,9 @@ class SkippedEntries:
         """Counts the unread remainder of a snapshot that has `entries` entries in total."""
         self.add(reason, entries - self.read - self.by_reason.get(CHANGED, 0))
 
-    def add_refused(self, shard: Shard, changes: Sequence[Change], versions: Sequence[int]) -> None:
+    def add_refused(
+        self, shard: Shard, namespaces: Namespaces, changes: Sequence[Change], versions: Sequence[int]
+    ) -> None:
         """Counts the entries that the shard rejected (their item in `versions` is 0), and oversized values.
 
         A rejected durable entry is treated as evicted, so that its predecessor does not stay.
@@ -402,7 +404,7 @@ class SkippedEntries:
                 continue
             part = _part(shard, key)
             self.has_irreplaceable = self.has_irreplaceable or not part.evicts
-            if shard.namespaces.awaits_disk(key) and not shard.holds(key, change.version):
+            if namespaces.awaits_disk(key) and not shard.holds(key, change.version):
                 part.drop(key)  # First, so that `evict` only reports the key, and counts no eviction.
                 part.evict(key)
             if change.version > shard.latest_version and shard.too_far_ahead:

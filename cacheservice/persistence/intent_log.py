@@ -20,9 +20,9 @@ from typing import Final
 
 from cacheservice.clock import uptime
 from cacheservice.node.namespaces import JournalMode, Namespaces
+from cacheservice.node.shard.disk.disk import Disk
 from cacheservice.node.shard.disk.intents import UnsavedChanges, WriteIntents
 from cacheservice.node.shard.disk.journal import Journal
-from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.blocks import (
     CHANGED,
     ENTRIES,
@@ -38,7 +38,9 @@ from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.files import DataFolder, number_of
 from cacheservice.persistence.manifest import modes_of
 from cacheservice.persistence.threads import in_thread
+from cacheservice.store import PartitionedStore, Store
 from cacheservice.util.files import sync_folder
+from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
 
@@ -204,13 +206,24 @@ class IntentLog:
     """The log of a running node. Tell it when snapshots and journal flushes begin and succeed."""
 
     def __init__(
-        self, path: Path, outdated: OutdatedEntries, shard: Shard, unrestored: Callable[[], int]
+        self,
+        path: Path,
+        outdated: OutdatedEntries,
+        store: Store | PartitionedStore,
+        disk: Disk,
+        scheduler: Scheduler,
+        namespaces: Namespaces,
+        unrestored: Callable[[], int],
     ) -> None:
         """Continues or replaces the log. Blocks, and raises OSError.
 
         `unrestored` returns the number of entries that the restore has had no room or time for.
         """
-        self._path, self._shard, self._unrestored = path, shard, unrestored
+        self._path, self._unrestored = path, unrestored
+        self._store = store
+        self._disk = disk
+        self._scheduler = scheduler
+        self._namespaces = namespaces
         self._unrestored_at_start = unrestored()
         data: bytearray | mmap.mmap
         try:
@@ -226,7 +239,7 @@ class IntentLog:
             data = bytearray(outdated.content.data)
             data[_BOOT] = _boot()
         self._content = content = _Content(data)
-        self.intents = WriteIntents(content.snapshot, content.journal, shard.namespaces, self._compared)
+        self.intents = WriteIntents(content.snapshot, content.journal, namespaces, self._compared)
         self._evicted_at_begin = self._evicted_at_snapshot = (0, 0)
         self._has_gap = self._has_gap_since_begin = False
         """Whether the journal lacks changes since the start of the last successful, or begun, snapshot."""
@@ -259,14 +272,14 @@ class IntentLog:
         if len(old.journal.recording) > 1:  # A flush is running.
             new.journal.continue_save()
         data[:start] = _FIRST_LINE  # Last, because it makes the file valid.
-        self.intents = WriteIntents(new.snapshot, new.journal, self._shard.namespaces, self._compared)
-        self._shard.disk.attach_intents(self.intents)
+        self.intents = WriteIntents(new.snapshot, new.journal, self._namespaces, self._compared)
+        self._disk.attach_intents(self.intents)
         _log.info("%s could be written; entries will survive a crash again", self._path)
 
     async def prepare_snapshot(self) -> None:
         """Does the long part of `begin_snapshot` in steps. No other snapshot may be in progress."""
         for _ in self._content.snapshot.prepare_save():
-            await self._shard.scheduler.pause("snapshot")
+            await self._scheduler.pause("snapshot")
 
     def begin_snapshot(self) -> None:
         self._content.snapshot.begin_save()
@@ -316,11 +329,11 @@ class IntentLog:
 
         For the journal every eviction counts, because it is attached later than this log.
         """
-        store, namespaces = self._shard.store, self._shard.namespaces
+        store, namespaces = self._store, self._namespaces
         keys = [f"{name}:" for name in ("", *namespaces.by_name)]
         journaled = {store.part_of(key) for key in keys if namespaces.of(key).journal is JournalMode.SECOND}
         return (
-            self._unrestored() + self._shard.disk.unlogged_evictions,
+            self._unrestored() + self._disk.unlogged_evictions,
             self._unrestored_at_start + sum(store.parts[name].stats.evictions for name in journaled),
         )
 
@@ -329,7 +342,7 @@ class IntentLog:
 
         `save_time` must succeed first: after a reboot, nothing else tells which entries had expired.
         """
-        self._shard.disk.detach_intents()
+        self._disk.detach_intents()
         with suppress(OSError):
             async with asyncio.timeout(CLOSE_SECONDS):
                 await asyncio.to_thread(save_time)

@@ -314,7 +314,7 @@ class Restorer:
                     files.callback(found.close)
                     snapshot = None if found.snapshot is None else found.snapshot.path
                     self._outdated = await in_thread(
-                        OutdatedEntries, folder, snapshot, self._config, node.shard.namespaces
+                        OutdatedEntries, folder, snapshot, self._config, node.namespaces
                     )
                     is_restored = await self._restore(node, found, self._outdated, recovery, files)
             except _FileSkipped:
@@ -334,7 +334,7 @@ class Restorer:
                 restored, self._resumes = min(restored, INCOMPLETE), False
         except OSError as error:
             raise startup_error({"its folder": reason_of(error)}) from None
-        await self._open_intent_log(node.shard, folder.intents_path)
+        await self._open_intent_log(node, folder.intents_path)
         node.observer.restarted(was_empty=manifest.is_final and manifest.is_outbox_empty)
         restored = restored if is_restored else min(self.snapshot_ms, INCOMPLETE)
         # Entries without room count as evicted. Any others that were left out are still on other nodes.
@@ -361,13 +361,23 @@ class Restorer:
             if self.intent_log is not None:
                 self.intent_log.give_up(snapshot=True, journal=True)
 
-    async def _open_intent_log(self, shard: Shard, path: Path) -> None:
+    async def _open_intent_log(self, node: Node, path: Path) -> None:
+        store, disk = node.shard.store, node.shard.disk
         if self._outdated is not None:
             try:
-                self.intent_log = await in_thread(IntentLog, path, self._outdated, shard, self._unrestored)
+                self.intent_log = await in_thread(
+                    IntentLog,
+                    path,
+                    self._outdated,
+                    store,
+                    disk,
+                    node.scheduler,
+                    node.namespaces,
+                    self._unrestored,
+                )
             except OSError as error:
                 raise UnusableFiles(f"cannot start, because it cannot write {path}: {error}") from None
-            shard.disk.attach_intents(self.intent_log.intents)
+            disk.attach_intents(self.intent_log.intents)
 
     def _unrestored(self) -> int:
         """Counts the entries that were left out although they are not outdated."""
@@ -427,7 +437,7 @@ class Restorer:
         if recovery.stage is Stage.RUNNING and not self._resumes:
             outdated.content.snapshot.current.add_all()
         is_superseded = outdated.content.snapshot.current.has_all
-        has_journal = node.shard.namespaces.strictest_journal()
+        has_journal = node.namespaces.strictest_journal()
         if is_superseded:
             _warn_of_superseded(found, outdated, recovery, has_journal=bool(has_journal))
             if not has_journal:
@@ -458,14 +468,14 @@ class Restorer:
         files.enter_context(prefaulting_heap(min(size, store_bytes)))
         current = outdated.filter_snapshot(found.blocks(is_superseded=is_superseded), left_out)
         written = await files.enter_async_context(aclosing(_read(current)))
-        grouped = regrouped(written, entries, store_bytes, node.shard.scheduler)
+        grouped = regrouped(written, entries, store_bytes, node.scheduler)
         blocks = await files.enter_async_context(aclosing(grouped))
         journaled = ((time, outdated.filter(block)) for time, block in found.changes())
         changes = await files.enter_async_context(aclosing(_read(journaled)))
         background = await restore(
             node, self._clock, taken, blocks, timeout_ms, changes, left_out, outdated.written_under
         )
-        self._check_losses(node.shard, found)
+        self._check_losses(node, found)
         if len(node.shard.store) or background is not None:
             self._check_range_tombstones(found)
         self.stats.entries = len(node.shard.store)
@@ -482,12 +492,13 @@ class Restorer:
         )
         return True
 
-    def _check_losses(self, shard: Shard, found: RecoveryFiles) -> None:
+    def _check_losses(self, node: Node, found: RecoveryFiles) -> None:
         """Raises UnusableFiles if durable entries were left out, other than by the evictions of a full cache.
 
         The node would count as in sync without them, and its journal would drop them for good.
         """
-        lost = [key for key in self._evicted if shard.namespaces.awaits_disk(key) and not shard.knows(key)]
+        shard, namespaces = node.shard, node.namespaces
+        lost = [key for key in self._evicted if namespaces.awaits_disk(key) and not shard.knows(key)]
         self.stats.left_out.has_irreplaceable |= bool(lost)
         if not lost or self._config.skip_unusable_files:
             return
@@ -510,7 +521,7 @@ class Restorer:
     async def _check_gap(self, node: Node, folder: DataFolder) -> bool:
         """Whether the files may lack writes of the namespaces that are durable now."""
         try:
-            return folder.has_new_durable(node.shard.namespaces) or await in_thread(folder.has_gap)
+            return folder.has_new_durable(node.namespaces) or await in_thread(folder.has_gap)
         except OSError as error:
             raise startup_error({"its folder": reason_of(error)}) from None
 

@@ -21,6 +21,7 @@ from cacheservice.membership import Member
 from cacheservice.node.agreement.votes import VoteStorage
 from cacheservice.node.batches.rows import SnapshotRow
 from cacheservice.node.cluster.configuration import Configuration, Vote
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import TOMBSTONE_MS
@@ -51,6 +52,7 @@ from cacheservice.persistence.manifest import modes_of
 from cacheservice.persistence.restorer import Restorer, RestoreStats
 from cacheservice.persistence.threads import in_thread
 from cacheservice.store import Dictionary, Store
+from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
 
@@ -216,7 +218,7 @@ class Snapshots:
         With snapshot_seconds = 0 it also deletes the snapshot, which would be stale after a crash. A
         background restore continues from the open file.
         """
-        namespaces = node.shard.namespaces
+        namespaces = node.namespaces
         is_restored = await self.restorer.restore(node, members)
         self._update_latest()
         if self._folder is not None and self._data_dir is not None:
@@ -269,11 +271,11 @@ class Snapshots:
         These settings decide where changes are recorded and how entries age, so a restore must not mix
         files from before and after a change.
         """
-        modes, have_changed = modes_of(node.shard.namespaces), self.restorer.has_other_modes
+        modes, have_changed = modes_of(node.namespaces), self.restorer.has_other_modes
         try:
             if have_changed:
                 await self._write(node, folder)
-            await in_thread(folder.set_durable, node.shard.namespaces, SnapshotTime.of(self._clock))
+            await in_thread(folder.set_durable, node.namespaces, SnapshotTime.of(self._clock))
             if modes != folder.manifest.content.modes:
                 await in_thread(folder.manifest.update, modes=modes)
         except OSError as error:
@@ -489,16 +491,18 @@ class Snapshots:
                 [writer] = begun
                 if self._journal is not None:
                     await self._journal.begin_next(writer)
-                if node.agreement.recovered.has_journal_gap and node.shard.namespaces.strictest_journal():
+                if node.agreement.recovered.has_journal_gap and node.namespaces.strictest_journal():
                     await in_thread(folder.mark_gap, taken)  # This snapshot does not close the gap.
                 version = node.shard.next_version()  # Above all in the journals that this snapshot replaces.
-                async with aclosing(capture(node.shard, self._clock, dictionaries)) as blocks:
+                async with aclosing(
+                    capture(node.shard, node.scheduler, node.namespaces, self._clock, dictionaries)
+                ) as blocks:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
                 hours = node.shard.hourly_reads().hours()
                 writes = node.reconciliation.saved() if self._stop and self._stop.is_final else None
                 # No earlier, so that a node which fails to start with new settings can go back.
-                await in_thread(folder.set_durable, node.shard.namespaces, taken)
+                await in_thread(folder.set_durable, node.namespaces, taken)
                 path, footer = await in_thread(
                     folder.complete, writer, taken, hours, dictionaries.values(), version, writes
                 )
@@ -536,6 +540,8 @@ def _state_of(node: Node) -> tuple[int, ...]:
 
 async def capture(
     shard: Shard,
+    scheduler: Scheduler,
+    namespaces: Namespaces,
     clock: Clock,
     dictionaries: dict[str, Dictionary] | None = None,
 ) -> AsyncGenerator[SnapshotBlock]:
@@ -549,9 +555,8 @@ async def capture(
     """
     levels = [BlockBuilder(warmth) for warmth in range(OLDER + LEVELS)]
     since = (clock.wall_ms() - RECENT_MS) << LOGICAL_BITS
-    namespaces = shard.namespaces
     has_journal = bool(namespaces.strictest_journal())
-    pause = partial(shard.scheduler.pause, "snapshot")
+    pause = partial(scheduler.pause, "snapshot")
     # The journal that continues this snapshot may complete these.
     for key, staged in shard.staging.everything():
         for row in part_rows(key, staged) if namespaces.of(key).journal else ():
@@ -583,23 +588,26 @@ async def capture(
             yield last
     await pause()
     async for block in _deletions(
-        shard, TOMBSTONES, shard.tombstones.keys(), partial(_tombstone_rows, shard)
+        scheduler, TOMBSTONES, shard.tombstones.keys(), partial(_tombstone_rows, shard)
     ):
         yield block
     range_tombstones = list(shard.range_tombstones)
     async for block in _deletions(
-        shard, RANGE_TOMBSTONES, range_tombstones, partial(map, range_tombstone_row)
+        scheduler, RANGE_TOMBSTONES, range_tombstones, partial(map, range_tombstone_row)
     ):
         yield block
 
 
 async def _deletions(
-    shard: Shard, kind: str, items: list[_Item], rows_of: Callable[[list[_Item]], Iterable[SnapshotRow]]
+    scheduler: Scheduler,
+    kind: str,
+    items: list[_Item],
+    rows_of: Callable[[list[_Item]], Iterable[SnapshotRow]],
 ) -> AsyncIterator[SnapshotBlock]:
     for first in range(0, len(items), DELETIONS_PER_BLOCK):
         rows: list[SnapshotRow] = []
         for start in range(first, min(len(items), first + DELETIONS_PER_BLOCK), DELETIONS_PER_STEP):
-            await shard.scheduler.pause("snapshot")
+            await scheduler.pause("snapshot")
             rows += rows_of(items[start : start + DELETIONS_PER_STEP])
         yield SnapshotBlock(kind, 0, rows)
 

@@ -85,8 +85,8 @@ class ClusterExport:
         codec.check(request)
         cursor, exporter = codec.cursor_of(request), self._node.exporter
         size = min(self._page_bytes, cursor.rows_per_second * _MIN_ROW_BYTES or self._page_bytes)
-        shard = self._node.shard
-        writer = PageWriter(shard.compression, shard.random, list(request.columns), list(request.kinds), size)
+        compression, random = self._node.shard.compression, self._node.random
+        writer = PageWriter(compression, random, list(request.columns), list(request.kinds), size)
         await exporter.fill(cursor, writer)
         await self._node.scheduler.pause("export")
         return codec.page(writer, cursor, exporter.next_node(cursor))

@@ -189,7 +189,7 @@ class Disks:
         begun, gap = len(journals), self._gaps.get(node.node_id)
         blocks = []
         dictionaries: dict[str, Dictionary] = {}
-        async for block in capture(node.shard, clock, dictionaries):
+        async for block in capture(node.shard, node.scheduler, node.namespaces, clock, dictionaries):
             blocks.append((block.restore_order, block.kind, block.warmth, pack_rows(block.rows)))
             await asyncio.sleep(BLOCK_SECONDS)
         if node.node_id in self.full:

@@ -53,6 +53,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import INFINITE_MS, READ_LEASE_MS
 from cacheservice.node.cluster.transport import Transport
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.succession.lagging import may_advance
 from cacheservice.node.tasks import Tasks
@@ -84,6 +85,7 @@ class Agreement:
         process: int,
         storage: VoteStorage | None,
         shard: Shard,
+        namespaces: Namespaces,
         clock: Clock,
         peers: Peers,
         transport: Transport,
@@ -99,7 +101,7 @@ class Agreement:
         self.turns = Turns(clock, peers, ownership)
         self.absences = Absences(clock, peers, ownership)
         self.lateness = Lateness(peers.node_id)
-        self.reports = PeerReports(shard.namespaces.guarantees_digest())
+        self.reports = PeerReports(namespaces.guarantees_digest())
         self.seeds = SeedCheck()
         self.on_vote: Callable[[], None] = lambda: None
         """Called when the result of `has_gone_on_without` may have changed."""
@@ -130,12 +132,13 @@ class Agreement:
         """The last term that `end_term` has asked to replace."""
         self._node_id = peers.node_id
         self._shard = shard
+        self._namespaces = namespaces
         self._clock = clock
         self._peers = peers
         self._ownership = ownership
         self._replication = replication
         self._vote = Vote() if storage is None else storage.vote
-        self._retention_digest = shard.namespaces.retention_digest()
+        self._retention_digest = namespaces.retention_digest()
         self._siblings = Siblings(peers.node_id)
         self._confirmed_at: dict[str, int] = {}
         """By member, when the message was sent whose response has last confirmed this term."""
@@ -315,7 +318,7 @@ class Agreement:
             self.disk,
             ring_member,
             ring_member is None and self.takes_part(),
-            self._shard.namespaces.guarantees,
+            self._namespaces.guarantees,
             vote,
             self.saver.is_saved,
             max(floor, self._shard.next_version()),

@@ -30,7 +30,7 @@ from cacheservice.node.cluster.transport import Missed, PeerUnreachable, Transpo
 from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.invalidation.sender import RangeTombstoneSender, Span, by_seniority
 from cacheservice.node.invalidation.sweeps import Sweeps
-from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import Tasks
@@ -63,7 +63,9 @@ class CatchUp:
 
     def __init__(
         self,
+        node_id: str,
         shard: Shard,
+        namespaces: Namespaces,
         scheduler: Scheduler,
         sweeps: Sweeps,
         transport: Transport,
@@ -73,8 +75,9 @@ class CatchUp:
         hints: PendingHints,
         apply: Callable[[Sequence[RangeTombstone]], Awaitable[None]],
     ) -> None:
-        self._node_id = shard.node_id
+        self._node_id = node_id
         self._shard = shard
+        self._namespaces = namespaces
         self._scheduler = scheduler
         self._table = shard.range_tombstones
         self._sweeps = sweeps
@@ -287,7 +290,7 @@ class CatchUp:
         def is_outdated(key: str, packed: bytes) -> bool:
             return (
                 version_of(packed) < joined_at
-                and shard.namespaces.of(key).guarantee is Guarantee.VOLATILE
+                and self._namespaces.of(key).guarantee is Guarantee.VOLATILE
                 and self._node_id in layout.holders(key).in_line
                 and (covers_all() or table.matches_later(key, tags_of(packed), missed.after, since))
             )

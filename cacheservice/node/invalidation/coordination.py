@@ -152,11 +152,23 @@ class Invalidations:
             shard.range_tombstones, clock, transport, peers, ownership, agreement
         )
         self.catch_up = CatchUp(
-            shard, scheduler, sweeps, transport, ownership, agreement, self.sender, hints, self._apply_missed
+            node_id,
+            shard,
+            shard.namespaces,
+            scheduler,
+            sweeps,
+            transport,
+            ownership,
+            agreement,
+            self.sender,
+            hints,
+            self._apply_missed,
         )
         self._hints = hints
-        self._sweeper = Sweeper(shard, sweeps, ownership.is_primary)
-        self.flusher = Flusher(shard, scheduler, clock, ownership, agreement, self._sweeper.begin)
+        self._sweeper = Sweeper(shard, shard.budgets, sweeps, ownership.is_primary)
+        self.flusher = Flusher(
+            shard, shard.budgets, scheduler, clock, ownership, agreement, self._sweeper.begin
+        )
         self.observer = ClusterObserver()
         self._forward_timeout_ms = forward_timeout_ms
         self._ownership = ownership

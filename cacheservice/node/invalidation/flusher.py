@@ -95,6 +95,7 @@ class Flusher:
     def __init__(
         self,
         shard: Shard,
+        budgets: Budgets,
         scheduler: Scheduler,
         clock: Clock,
         ownership: Ownership,
@@ -112,7 +113,7 @@ class Flusher:
         self._began: dict[Flush, int] = {}
         """When each agreed flush began, by `Clock.now_ms`. The keys have no `elapsed_ms`."""
         self._running: dict[Flush, None] = {}
-        self._schedule = RemovalSchedule(shard.budgets)
+        self._schedule = RemovalSchedule(budgets)
         self._must_search = asyncio.Event()
         self._has_overdue = False
         # These flushes only keep a restore from adding entries. The first term replaces them.

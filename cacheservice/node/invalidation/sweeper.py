@@ -14,7 +14,7 @@ from contextvars import copy_context
 
 from cacheservice.errors import NotReady
 from cacheservice.node.invalidation.sweeps import Sweeps
-from cacheservice.node.memory.budgets import text_bytes
+from cacheservice.node.memory.budgets import Budgets, text_bytes
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone, plain_kind
 from cacheservice.node.tombstones.unswept import Sweep
@@ -29,11 +29,13 @@ PATTERN_BYTES = 300
 class Sweeper:
     """Runs the sweeps of recorded range tombstones. They go on if their callers are cancelled."""
 
-    def __init__(self, shard: Shard, sweeps: Sweeps, is_primary: Callable[[str], bool]) -> None:
+    def __init__(
+        self, shard: Shard, budgets: Budgets, sweeps: Sweeps, is_primary: Callable[[str], bool]
+    ) -> None:
         self._shard = shard
         self._sweeps = sweeps
         self._is_primary = is_primary
-        self._budget = shard.budgets.add_held("unswept invalidations", MAX_UNSWEPT_BYTES)
+        self._budget = budgets.add_held("unswept invalidations", MAX_UNSWEPT_BYTES)
         self._tasks: dict[Sweep, asyncio.Task[None]] = {}
         self._accounts: dict[Sweep, str] = {}
         """Who is charged for each sweep that has outlived its caller."""

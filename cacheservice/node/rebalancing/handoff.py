@@ -32,10 +32,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
+from cacheservice.clock import Clock
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.rebalancing.estimate import HandoffMeter
 from cacheservice.node.rebalancing.hints import Hints
 from cacheservice.node.rebalancing.missed_keys import MissedKeys
@@ -124,6 +125,8 @@ class Handoff:
         self,
         node_id: str,
         shard: Shard,
+        clock: Clock,
+        namespaces: Namespaces,
         scheduler: Scheduler,
         ownership: Ownership,
         transfer: Transfer,
@@ -150,6 +153,8 @@ class Handoff:
         self.meter = HandoffMeter(node_id, 0, transfer)
         self._node_id = node_id
         self._shard = shard
+        self._clock = clock
+        self._namespaces = namespaces
         self._scheduler = scheduler
         self._ownership = ownership
         self._transfer = transfer
@@ -211,7 +216,7 @@ class Handoff:
                 for key in keys:
                     if not (
                         self._node_id in ring.owners(key, ring.replication_factor)
-                        or shard.namespaces.of(key).is_retained
+                        or self._namespaces.of(key).is_retained
                     ):
                         shard.drop_unowned(key)
         self._purged = saved.full_handoff
@@ -445,16 +450,16 @@ class Handoff:
 
     def _is_needed(self, node_id: str, key: str) -> bool:
         """False for a second copy of an ordinary entry, which anti-entropy sends when there is room."""
-        policy = self._shard.namespaces.of(key)
+        policy = self._namespaces.of(key)
         return policy.is_retained or policy.is_strict or self._ownership.holders(key).targets[:1] == [node_id]
 
     async def _send_sole_copies(self, term: int) -> None:
         """Sends the heirs the entries that they lack, which take the room of spare replicas there."""
-        shard, now = self._shard, self._shard.clock.now_ms()
+        shard, now = self._shard, self._clock.now_ms()
         if self._sole_until is None:
             self._sole_until = now + (self.stops_at - now) // SOLE_COPIES_DIVISOR
         async for position, keys in self._steps(shard.store.keys_from(self._sole_position)):
-            if shard.clock.now_ms() >= self._sole_until:
+            if self._clock.now_ms() >= self._sole_until:
                 break
             by_heir: dict[str, list[str]] = {}
             async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
@@ -462,7 +467,7 @@ class Handoff:
             for heir, own in by_heir.items():
                 for part in chunks(own, MAX_BATCH_KEYS):
                     self._check(term)
-                    if shard.clock.now_ms() < self._sole_until:
+                    if self._clock.now_ms() < self._sole_until:
                         await self._transfer.send_missing(heir, part, term, if_room=True, are_used=False)
             self._check(term)
             self._sole_position = position
@@ -534,5 +539,5 @@ class Handoff:
             if self._refusals.is_last_copy(node_id, key):
                 raise _NoRoom(node_id)
             self._refusals.record(node_id, key)
-        elif self._shard.namespaces.of(key).guarantee is not Guarantee.VOLATILE:
+        elif self._namespaces.of(key).guarantee is not Guarantee.VOLATILE:
             raise _NoRoom(node_id)

@@ -19,7 +19,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.collections.large import Delta, Summary, encode_deltas
 from cacheservice.node.collections.parts import CopyProgress
 from cacheservice.node.collections.stored import summary_start
-from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.rebalancing.colder import colder_below
 from cacheservice.node.rebalancing.pacer import Pacer
@@ -74,6 +74,8 @@ class LargeCopies:
     def __init__(
         self,
         shard: Shard,
+        namespaces: Namespaces,
+        max_response_bytes: int,
         transport: Transport,
         ownership: Ownership,
         pacer: Pacer,
@@ -88,6 +90,8 @@ class LargeCopies:
         self.staged_parts = 0
         self._replicate = replicate
         self._shard = shard
+        self._namespaces = namespaces
+        self.max_response_bytes = max_response_bytes
         self._transport = transport
         self._ownership = ownership
         self._pacer = pacer
@@ -119,7 +123,7 @@ class LargeCopies:
         base = await asyncio.shield(self._copy(node_id, change.key, if_room=if_room).outcome)
         if isinstance(base, PeerUnreachable):
             raise base
-        return None if base is None else self._rebased(change, base, self._shard.max_response_bytes // 2)
+        return None if base is None else self._rebased(change, base, self.max_response_bytes // 2)
 
     def is_refused(self, node_id: str, key: str) -> bool:
         """Whether a write must fail, because a node that needs the key's collection has no room for it."""
@@ -139,7 +143,7 @@ class LargeCopies:
 
     def adapt(self, node_id: str, changes: Sequence[Change]) -> list[Change]:
         """Returns the changes for a node that lacks large collections: with more deltas, or as absences."""
-        adapted, room = list(changes), self._shard.max_response_bytes // 2
+        adapted, room = list(changes), self.max_response_bytes // 2
         for row, change in enumerate(changes):
             lack = self.lacking.get((node_id, change.key))
             packed = None if lack is None else change.packed
@@ -169,7 +173,7 @@ class LargeCopies:
             return False
         if copy.state is _State.REFUSED and self._refusals.apply_to(copy.key):
             return self._refusals.may_lack(copy.node_id, copy.key, has_older=copy.has_older)
-        policy, holders = self._shard.namespaces.of(copy.key), self._ownership.holders(copy.key)
+        policy, holders = self._namespaces.of(copy.key), self._ownership.holders(copy.key)
         return (
             (policy.guarantee is Guarantee.VOLATILE and policy.evicts and not copy.has_older)
             or (policy.guarantee is not Guarantee.STRICT and copy.state is _State.REFUSED)
@@ -245,7 +249,7 @@ class LargeCopies:
         return base
 
     async def _send(self, copy: _Copy) -> int | None:
-        shard, max_bytes = self._shard, self._shard.max_response_bytes // 2
+        shard, max_bytes = self._shard, self.max_response_bytes // 2
         staged, stored = await self._call(copy, b"", 0) or (0, 0)
         held, copy.has_older = [each for each in (staged, stored) if each], stored > 0
         current = large.stored(shard, copy.key)

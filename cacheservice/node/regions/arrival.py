@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from cacheservice.errors import CollectionTooLarge, InvalidArgument, ResourceExhausted
 from cacheservice.node.collections.checks import check_stored
 from cacheservice.node.collections.stored import own_expiry
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import REMOVAL, VALUE, OutboxRecord
 from cacheservice.node.regions.messages import TIMEOUT_MS
@@ -59,6 +60,7 @@ class Arrival:
     def __init__(
         self,
         shard: Shard,
+        namespaces: Namespaces,
         outbox: Outbox,
         peer: Peer,
         read_at: int,
@@ -75,6 +77,7 @@ class Arrival:
         """The position of the record that caused each change."""
         self.refused: list[int] = []
         self._shard = shard
+        self._namespaces = namespaces
         self._outbox = outbox
         self._peer = peer
         self._read_at = read_at
@@ -91,7 +94,7 @@ class Arrival:
         mismatched = 0
         for position, record in enumerate(records):
             self._position = position
-            mode = mode_of(self._shard.namespaces, record.name)
+            mode = mode_of(self._namespaces, record.name)
             if mode is not RegionMode.COPY:
                 mismatched += mode is RegionMode.LOCAL or record.kind == VALUE
                 if mode is RegionMode.INVALIDATE and not is_fill:
@@ -200,7 +203,7 @@ class Arrival:
         entry.created -= transit_ms
         if entry.expires:
             entry.expires = max(1, entry.expires - transit_ms)
-        max_ttl_ms = shard.namespaces.of(key).max_ttl_ms
+        max_ttl_ms = self._namespaces.of(key).max_ttl_ms
         latest = self._now + max_ttl_ms
         if max_ttl_ms and not 0 < own_expiry(entry) <= latest:
             entry.expires = min(entry.expires or latest, latest)

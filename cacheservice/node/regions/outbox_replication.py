@@ -12,6 +12,7 @@ from cacheservice.errors import NotReady
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import GAP, REMOVAL, TAG, VALUE, OutboxRecord
 from cacheservice.node.rebalancing.plan import batches
@@ -57,6 +58,7 @@ class OutboxReplication:
     def __init__(
         self,
         shard: Shard,
+        namespaces: Namespaces,
         scheduler: Scheduler,
         clock: Clock,
         outbox: Outbox,
@@ -69,6 +71,7 @@ class OutboxReplication:
         """`has_offers`: whether this node still has writes from the losing side of a partition to merge."""
         self.backups = Backups(outbox, backup_bytes)
         self._shard = shard
+        self._namespaces = namespaces
         self._scheduler = scheduler
         self._clock = clock
         self._outbox = outbox
@@ -150,7 +153,7 @@ class OutboxReplication:
         `is_restored`: this is the node's first term after a restart. Only volatile keys span regions.
         """
         placed = self._ownership.configuration.volatile
-        if not modes_in(self._shard.namespaces):
+        if not modes_in(self._namespaces):
             return False
         node_id, ring = self._members.node_id, shared_ring(placed.ring)
         if is_restored and node_id in placed.disks:
@@ -191,7 +194,7 @@ class OutboxReplication:
         if is_undone := self._is_undone(record):
             record = _with_version(record, shard.next_version())
             shard.remove(record.name, record.version, Deleter.REGION)
-        lingers = mode_of(shard.namespaces, record.name) is RegionMode.COPY
+        lingers = mode_of(self._namespaces, record.name) is RegionMode.COPY
         own = record.reissued(shard.version_above(record.stamp), record.known)
         slot = outbox.add(own, self._clock.now_ms(), lingers)
         if is_undone or outbox.is_pending(slot):

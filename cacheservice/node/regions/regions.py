@@ -60,6 +60,7 @@ class Regions(ClusterObserver):
         shard, clock, scheduler, ownership = node.shard, node.clock, node.scheduler, node.ownership
         agreement, primary, invalidations = node.agreement, node.primary, node.invalidations
         self._shard = shard
+        self._namespaces = namespaces = node.namespaces
         self._clock = clock
         self._ownership = ownership
         self._agreement = agreement
@@ -76,6 +77,7 @@ class Regions(ClusterObserver):
         links = {peer.name: Link(peer, region_transport, clock) for peer in outbox.peers}
         self.outbox_replication = OutboxReplication(
             shard,
+            namespaces,
             scheduler,
             clock,
             outbox,
@@ -85,16 +87,16 @@ class Regions(ClusterObserver):
             lambda: node.reconciliation.is_pending,
             agreement.reconsider,
         )
-        node.observe(Recorder(shard, clock, outbox, self.outbox_replication.backups), self)
+        node.observe(Recorder(shard, namespaces, clock, outbox, self.outbox_replication.backups), self)
         self._comparison = Comparison(
-            shard, scheduler, clock, outbox, members, links, invalidations, self._authority
+            shard, namespaces, scheduler, clock, outbox, members, links, invalidations, self._authority
         )
         self._warming = warming = Warming(
-            shard, scheduler, clock, outbox, members, links, config.warm_bytes_per_second
+            shard, namespaces, scheduler, clock, outbox, members, links, config.warm_bytes_per_second
         )
         self._invalidations = RegionInvalidations(
-            node.namespaces,
-            shard.random,
+            namespaces,
+            node.random,
             shard.next_version,
             clock,
             outbox,
@@ -177,7 +179,7 @@ class Regions(ClusterObserver):
     ) -> Coroutine[Any, Any, InvalidationResult]:
         """Executes an invalidation, and queues it for other regions unless it covers only local keys."""
         prefixes = patterns if kind is RangeKind.PREFIX else [""]
-        if any(modes_in(self._shard.namespaces, prefix) for prefix in prefixes):
+        if any(modes_in(self._namespaces, prefix) for prefix in prefixes):
             return self._invalidations.invalidate(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)
         return invalidate_here(kind, patterns, timeout_ms, over_ms)
 
@@ -316,7 +318,7 @@ class Regions(ClusterObserver):
             return [
                 position
                 for position, record in enumerate(records)
-                if differs(shard, record.name, request.fingerprints[record.name], now)
+                if differs(shard, self._namespaces, record.name, request.fingerprints[record.name], now)
             ]
         if (refusal := self._ownership.refusal()) is not None:
             raise refusal
@@ -327,7 +329,9 @@ class Regions(ClusterObserver):
         read_at = request.clocks.get(self._agreement.process, UNNEEDED)
         is_suspect = any(request.region not in path for path in self._comparison.paths())
         peer, current = self._peer(request.region), self._ownership.configuration
-        arrival = Arrival(shard, self.outbox, peer, read_at, now, is_suspect, current.listed_since)
+        arrival = Arrival(
+            shard, self._namespaces, self.outbox, peer, read_at, now, is_suspect, current.listed_since
+        )
         arrival.apply(records, request.entries, request.action is Action.FILL)
         if request.action is Action.DELIVER and current.may_be_split:
             for change in arrival.changes:

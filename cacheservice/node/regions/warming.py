@@ -9,6 +9,7 @@ from contextlib import suppress
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.cluster.transport import PeerUnreachable
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.outbox_records import VALUE, WARMING, OutboxRecord
 from cacheservice.node.regions.batch import may_leave, valid_entry
@@ -48,6 +49,7 @@ class Warming:
     def __init__(
         self,
         shard: Shard,
+        namespaces: Namespaces,
         scheduler: Scheduler,
         clock: Clock,
         outbox: Outbox,
@@ -56,6 +58,7 @@ class Warming:
         bytes_per_second: int,
     ) -> None:
         self._shard = shard
+        self._namespaces = namespaces
         self._scheduler = scheduler
         self._clock = clock
         self._outbox = outbox
@@ -67,7 +70,7 @@ class Warming:
 
     def begin(self, region: str) -> None:
         """Asks the leader to pull from the region, from the start even if it is pulling already."""
-        if self._bytes_per_second and RegionMode.COPY in modes_in(self._shard.namespaces):
+        if self._bytes_per_second and RegionMode.COPY in modes_in(self._namespaces):
             outbox, stamp = self._outbox, self._shard.next_version()
             outbox.share(
                 outbox.add(OutboxRecord(WARMING, region, stamp, stamp, outbox.here), self._clock.now_ms())
@@ -183,7 +186,7 @@ class Warming:
     def _may_travel(self, key: str) -> bool:
         slot = self._outbox.values.get(key)
         return (
-            mode_of(self._shard.namespaces, key) is RegionMode.COPY
+            mode_of(self._namespaces, key) is RegionMode.COPY
             and (slot is None or slot.is_committed or len(slot.record.path) > 1)
             and self._ownership.may_serve((key,))
         )

@@ -54,6 +54,7 @@ class AntiEntropy:
 
     def __init__(
         self,
+        node_id: str,
         shard: Shard,
         scheduler: Scheduler,
         clock: Clock,
@@ -68,6 +69,7 @@ class AntiEntropy:
         self.under_replicated = dict.fromkeys(shard.store.parts, 0)
         """By store partition: about how many entries of this primary lack a copy."""
         self._shard = shard
+        self._node_id = node_id
         self._scheduler = scheduler
         self._clock = clock
         self._ownership = ownership
@@ -149,7 +151,7 @@ class AntiEntropy:
     async def _report_as_replica(self, keys: list[str], term: int) -> None:
         by_holder: dict[str, list[str]] = {}
         async for part in Steps(self._scheduler, "repair", chunks(keys)):
-            add_by_holder(self._shard.node_id, self._ownership, part, by_holder)
+            add_by_holder(self._node_id, self._ownership, part, by_holder)
         for node_id, read in by_holder.items():
             await self._transfer.held(node_id, read, term, are_used=True)
 

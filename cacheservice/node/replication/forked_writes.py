@@ -17,8 +17,8 @@ from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.batches.rows import SnapshotRow, pack_rows, unpack_rows
 from cacheservice.node.cluster.ownership import Layout, Ownership
-from cacheservice.node.memory.budgets import UNRESTRICTED, text_bytes
-from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.operations import WRITE, Change, Transaction
 from cacheservice.node.shard.shard import Shard
 
@@ -55,7 +55,9 @@ class ForkedWrite:
 class ForkedWrites:
     """The list of keys written without a majority. Replicas keep it too, because the primary may be lost."""
 
-    def __init__(self, shard: Shard, clock: Clock, ownership: Ownership) -> None:
+    def __init__(
+        self, shard: Shard, namespaces: Namespaces, budgets: Budgets, clock: Clock, ownership: Ownership
+    ) -> None:
         self.is_listing = False
         """Whether default keys are listed in this term; see `Configuration.listed_since`."""
         self.has_gap = False
@@ -63,8 +65,9 @@ class ForkedWrites:
         self.keys: dict[str, ForkedWrite] = {}
         self._first_layout: Layout | None = None
         """The layout of the first term without a majority; None if this node may have missed writes."""
-        self._budget = shard.budgets.add_held("writes without a majority", MAX_FORKED_BYTES)
+        self._budget = budgets.add_held("writes without a majority", MAX_FORKED_BYTES)
         self._shard = shard
+        self._namespaces = namespaces
         self._clock = clock
         self._ownership = ownership
 
@@ -100,7 +103,7 @@ class ForkedWrites:
                     linked.append(key)
 
     def lists(self, key: str) -> bool:
-        return self.is_listing and self._shard.namespaces.of(key).guarantee is Guarantee.VOLATILE
+        return self.is_listing and self._namespaces.of(key).guarantee is Guarantee.VOLATILE
 
     def is_untouched(self, key: str) -> bool:
         """Whether this side has certainly not written a key of this node since the last majority."""
@@ -157,7 +160,7 @@ class ForkedWrites:
         For a journaled key, any write replaces the other side's.
         """
         for change in changes:
-            is_durable = self._shard.namespaces.awaits_disk(change.key)
+            is_durable = self._namespaces.awaits_disk(change.key)
             if (change.delta or change).kind == WRITE if is_durable else change.replaces:
                 self.replaced(change.key, began)
 

@@ -50,7 +50,7 @@ from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable, Transport
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import summary_start
-from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
@@ -61,6 +61,7 @@ from cacheservice.node.shard import large, merging, room
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Entry, Packed, pack
+from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import Steps, chunks, keys_in
 
 _log = logging.getLogger(__name__)
@@ -87,6 +88,9 @@ class Reconciliation:
         self,
         node_id: str,
         shard: Shard,
+        scheduler: Scheduler,
+        namespaces: Namespaces,
+        max_response_bytes: int,
         clock: Clock,
         transport: Transport,
         ownership: Ownership,
@@ -96,11 +100,14 @@ class Reconciliation:
     ) -> None:
         self._node_id = node_id
         self._shard = shard
+        self._scheduler = scheduler
+        self._namespaces = namespaces
+        self.max_response_bytes = max_response_bytes
         self._clock = clock
         self._transport = transport
         self._ownership = ownership
         self._forked = forked
-        self._written_keys = WrittenKeys(shard, clock, ownership)
+        self._written_keys = WrittenKeys(node_id, shard.source_versions, shard.changes, clock, ownership)
         self._transfer = transfer
         self._copies = copies
         self._diverged_at = 0
@@ -199,7 +206,7 @@ class Reconciliation:
         while part := list(islice(listed.items(), MAX_BATCH_KEYS)):
             alone = {key: each for key, each in part if each.linked is None}
             offers: list[Change] = []
-            async for keys in Steps(self._shard.scheduler, "merge", chunks(alone, OFFERS_PER_STEP)):
+            async for keys in Steps(self._scheduler, "merge", chunks(alone, OFFERS_PER_STEP)):
                 offers += self._offers_of(keys, listed)
             await self._offer(offers, kind)
             self._keep_own(part)
@@ -237,7 +244,7 @@ class Reconciliation:
                     return False
                 offers.append(offer)
                 size += ENTRY_BYTES + len(offer.key.encode()) + offer.size
-                if size > self._shard.max_response_bytes:
+                if size > self.max_response_bytes:
                     return False
         for primary in primaries:
             timeout_ms = timeout_for_size_ms(TIMEOUT_MS, size)
@@ -269,11 +276,11 @@ class Reconciliation:
             return since <= change.version < self._ownership.stale_below and not is_listed
 
         shard = self._shard
-        async for keys in Steps(self._shard.scheduler, "merge", chunks(shard.tombstones.keys())):
+        async for keys in Steps(self._scheduler, "merge", chunks(shard.tombstones.keys())):
             await self._offer(self._as_deletions(filter(is_offered, merging.removals(shard, keys))), kind)
-        async for _, found in Steps(self._shard.scheduler, "merge", shard.store.walk()):
+        async for _, found in Steps(self._scheduler, "merge", shard.store.walk()):
             offers: list[Change] = []
-            async for keys in Steps(self._shard.scheduler, "merge", keys_in(found)):
+            async for keys in Steps(self._scheduler, "merge", keys_in(found)):
                 offers += filter(is_offered, merging.entries_of(shard, keys))
             await self._offer(offers, kind)
 
@@ -287,10 +294,10 @@ class Reconciliation:
         """Offers the entries that were up to date here, and of which the primary has another version."""
         ownership = self._ownership
         async for position, found in Steps(
-            self._shard.scheduler, "merge", self._shard.store.walk(self._copies_position)
+            self._scheduler, "merge", self._shard.store.walk(self._copies_position)
         ):
             copies: list[Change] = []
-            async for keys in Steps(self._shard.scheduler, "merge", keys_in(found)):
+            async for keys in Steps(self._scheduler, "merge", keys_in(found)):
                 copies += [
                     each
                     for each in merging.entries_of(self._shard, keys)
@@ -298,7 +305,7 @@ class Reconciliation:
                     and self._is_volatile(each.key)
                     and self._node_id in layout.holders(each.key).in_sync
                 ]
-            async for batch, _ in Steps(self._shard.scheduler, "merge", batches(copies)):
+            async for batch, _ in Steps(self._scheduler, "merge", batches(copies)):
                 if not ownership.configuration.may_be_split:
                     return
                 for primary, changes in self._by_primary(batch).items():
@@ -308,7 +315,7 @@ class Reconciliation:
             self._copies_position = position
 
     async def _offer(self, changes: Iterable[Change], kind: OfferKind) -> None:
-        async for batch, size in Steps(self._shard.scheduler, "merge", batches(changes)):
+        async for batch, size in Steps(self._scheduler, "merge", batches(changes)):
             for primary, offers in self._by_primary(batch).items():
                 timeout_ms = timeout_for_size_ms(TIMEOUT_MS, size)
                 if others := [each for each in offers if not _is_large(each)]:
@@ -338,7 +345,7 @@ class Reconciliation:
         return by_primary
 
     def _is_volatile(self, key: str) -> bool:
-        return self._shard.namespaces.of(key).guarantee is Guarantee.VOLATILE
+        return self._namespaces.of(key).guarantee is Guarantee.VOLATILE
 
     # The winner.
 
@@ -372,7 +379,7 @@ class Reconciliation:
         discarded: list[str] = []
         for offer in offers:
             key, theirs, ours = offer.key, offer.entry, merging.state_of(shard, offer.key).entry
-            is_strict = shard.namespaces.of(key).guarantee is Guarantee.STRICT
+            is_strict = self._namespaces.of(key).guarantee is Guarantee.STRICT
             if theirs is None or is_strict or (ours and ours.version == theirs.version):
                 continue
             if kind is OfferKind.FOREIGN:
@@ -416,7 +423,7 @@ class Reconciliation:
     def _judge_default(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
         """Decides between this side's entry of a default key and the offered one, by the module's rules."""
         # Either side may have loaded from a lagging origin, unaware of the other's settle window.
-        take = _Verdict.REMOVE if self._shard.namespaces.of(key).settle_ms else _Verdict.TAKE
+        take = _Verdict.REMOVE if self._namespaces.of(key).settle_ms else _Verdict.TAKE
         if ours is None:
             return take if self._may_add(key, theirs) else _Verdict.STAY_MISSING
         if theirs.source_version:
@@ -452,7 +459,7 @@ class Reconciliation:
         return self._written_keys.lacks(key, _valid_at(written))
 
     def _judge_journaled(self, key: str, ours: Entry | None, theirs: Entry) -> _Verdict:
-        take = _Verdict.REMOVE if self._shard.namespaces.of(key).settle_ms else _Verdict.TAKE
+        take = _Verdict.REMOVE if self._namespaces.of(key).settle_ms else _Verdict.TAKE
         if ours is None:
             is_deleted = self._shard.tombstones.may_be_deleted_since(key, _valid_at(theirs))
             return _Verdict.STAY_MISSING if is_deleted else take

@@ -12,7 +12,8 @@ from cacheservice.node.batches.entry_block import EntryBlock, keys_and_versions
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.memory.budgets import Budgets
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.rebalancing.colder import LARGE_BYTES, displace_colder, oldest_in_use
@@ -42,6 +43,8 @@ class Replica:
         self,
         node_id: str,
         shard: Shard,
+        namespaces: Namespaces,
+        budgets: Budgets,
         scheduler: Scheduler,
         clock: Clock,
         ownership: Ownership,
@@ -52,7 +55,7 @@ class Replica:
         was_scanned: Callable[[str], bool],
     ) -> None:
         """`has_offers` tells whether this node has yet to offer its writes from a network partition."""
-        self.fallback_keys = Hints(hint_budget(shard.budgets, "fallback keys"))
+        self.fallback_keys = Hints(hint_budget(budgets, "fallback keys"))
         """Keys that this node has stored as the fallback for an excluded owner."""
         self._former_fallbacks: list[dict[str, None]] = []
         """Fallback keys whose owners may have caught up. Their entries are yet to be dropped."""
@@ -61,6 +64,7 @@ class Replica:
         self.observer = CommitObserver()
         self._node_id = node_id
         self._shard = shard
+        self._namespaces = namespaces
         self._scheduler = scheduler
         self._clock = clock
         self._ownership = ownership
@@ -109,7 +113,7 @@ class Replica:
         self._shard.unconfirmed.release(sender, changes)
         if disk.refuses(keys):
             # A change that builds on a lost record could bring a part of its transaction to the disk.
-            awaits_disk = self._shard.namespaces.awaits_disk
+            awaits_disk = self._namespaces.awaits_disk
             others = [change for change in changes if not awaits_disk(change.key)]
             merged = iter(self._merge_all(others, sender))
             return [NOT_DURABLE if awaits_disk(key) else next(merged) for key in keys]
@@ -131,7 +135,7 @@ class Replica:
                 and shard.range_tombstones.is_in_doubt(key, packed)
                 and not shard.holds(key, change.version)
             ):
-                policy = shard.namespaces.of(key)
+                policy = self._namespaces.of(key)
                 if policy.journal or not policy.evicts or policy.guarantee is not Guarantee.VOLATILE:
                     self._refused_until = self._clock.now_ms() + DOUBT_MS
                     raise NotReady("this node gets more invalidations than it can remember; raise max_memory")
@@ -178,7 +182,7 @@ class Replica:
         stored, and leaves a hint, so that the key's state is sent again before this node counts as in sync.
         """
         key, packed, ownership = change.key, change.head, self._ownership
-        is_durable = self._shard.namespaces.awaits_disk(key)
+        is_durable = self._namespaces.awaits_disk(key)
         written = change.version if packed is None or is_durable else source_version_of(packed)
         is_old = change.kind != WRITE or written < ownership.first_version
         if is_old and not (ownership.is_strict(key) or self._node_id in ownership.holders(key).in_sync):
@@ -355,7 +359,7 @@ class Replica:
         Raises InvalidArgument if the part is damaged.
         """
         current, evicts = self._ownership.configuration, not if_room
-        if current.is_moving and self._shard.namespaces.awaits_disk(key):
+        if current.is_moving and self._namespaces.awaits_disk(key):
             evicts = self._may_evict_for_durable(key, is_drain=not current.is_in_target(sender))
 
         def make_room() -> None:
@@ -376,7 +380,7 @@ class Replica:
 
     def _may_displace(self, key: str) -> bool:
         """Whether an entry may evict colder ones: a handoff brings the copy that will be read."""
-        current, namespaces = self._ownership.configuration, self._shard.namespaces
+        current, namespaces = self._ownership.configuration, self._namespaces
         if not current.is_moving or (current.is_partial and not namespaces.of(key).is_retained):
             return False  # A restarting node keeps such an entry, and the colder ones would be lost.
         return self._is_next_primary(key) and not namespaces.awaits_disk(key)
@@ -457,12 +461,12 @@ class Replica:
         never evicted. All nodes may be stopping in turn, and that must not cost journaled entries.
         """
         shard = self._shard
-        is_shared = not shard.namespaces.awaits_disk(f"{shard.store.part_of(key)}:")
+        is_shared = not self._namespaces.awaits_disk(f"{shard.store.part_of(key)}:")
         return not is_drain or is_shared or shard.holds(key) or shard.part(key).stats.evictions > 0
 
     def _accept_one(self, change: Change, *, if_room: bool, is_drain: bool) -> int:
         key, packed, shard = change.key, change.packed, self._shard
-        if shard.namespaces.awaits_disk(key):
+        if self._namespaces.awaits_disk(key):
             evicts = self._may_evict_for_durable(key, is_drain=is_drain)
             return merging.accept_handoff(shard, change, if_room=not evicts)
         if packed is None or self._shard.holds(key) or self._ownership.is_strict(key):

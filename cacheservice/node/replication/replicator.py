@@ -18,6 +18,8 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wait_ms, timeout_for_size_ms
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.memory.budgets import Budgets
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
 from cacheservice.node.rebalancing.in_flight import InFlight, Sending
 from cacheservice.node.rebalancing.large_copies import LargeCopies
@@ -96,7 +98,11 @@ class Replicator:
 
     def __init__(
         self,
+        node_id: str,
         shard: Shard,
+        namespaces: Namespaces,
+        budgets: Budgets,
+        max_response_bytes: int,
         scheduler: Scheduler,
         clock: Clock,
         transport: Transport,
@@ -109,22 +115,30 @@ class Replicator:
         """A replica counts as late after `timeout_ms`, or after half of the write's own timeout."""
         self.failures = 0
         """Number of changes that a replica has missed or refused."""
-        node_id, budgets = shard.node_id, shard.budgets
         self.hints = PendingHints(node_id, scheduler, budgets, ownership)
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.missed = MissedKeys(node_id, scheduler, budgets, shard.completions, ownership)
-        self.forked = ForkedWrites(shard, clock, ownership)
+        self.forked = ForkedWrites(shard, namespaces, budgets, clock, ownership)
         self.in_flight = InFlight()
         self.window = window
         self.refusals = Refusals(
-            shard.namespaces, shard.store, shard.growth, budgets, ownership, agreement, self.hints
+            namespaces, shard.store, shard.growth, budgets, ownership, agreement, self.hints
         )
         self.copies = LargeCopies(
-            shard, transport, ownership, pacer, self.refusals, self.hints.add, self.replicate
+            shard,
+            namespaces,
+            max_response_bytes,
+            transport,
+            ownership,
+            pacer,
+            self.refusals,
+            self.hints.add,
+            self.replicate,
         )
         self._lacking: dict[Any, Any] = self.copies.lacking
         self._bytes_in_flight = 0
         self._shard = shard
+        self.max_response_bytes = max_response_bytes
         self._clock = clock
         self._transport = transport
         self._ownership = ownership
@@ -249,7 +263,7 @@ class Replicator:
     def _start_groups(
         self, write: _Write, delivery: Sending, groups: dict[Group, list[int]], others: dict[str, list[int]]
     ) -> None:
-        schedule = Schedule(write.changes, others, self._shard.max_response_bytes)
+        schedule = Schedule(write.changes, others, self.max_response_bytes)
         for group, rows in groups.items():
             schedule.add_group(rows, self._ownership.holders(group.keys[0]))
         if schedule.is_reordered:
@@ -503,7 +517,7 @@ class Replicator:
         A state that does not fit, or is large and repeated, is sent as a CHECK. If the replica lacks it, the
         next message carries it.
         """
-        room = self._shard.max_response_bytes - sum([len(key.encode()) for key in keys])
+        room = self.max_response_bytes - sum([len(key.encode()) for key in keys])
         states: list[Change] = []
         seen: set[str] = set()
         for key in keys:

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import (
     Delete,
     Operation,
@@ -40,7 +41,7 @@ SMALL_BYTES: Final = 64 << 10
 class Window:
     """Bytes in flight. Work begins while there is any room, so the last operation may exceed `limit`."""
 
-    def __init__(self, shard: Shard, buffer_bytes: int) -> None:
+    def __init__(self, shard: Shard, namespaces: Namespaces, buffer_bytes: int) -> None:
         self.limit = min(buffer_bytes // BUFFER_PART, MAX_WINDOW_BYTES)
         self.used = 0
         self.waiting: dict[tuple[str, bool, str], int] = {}
@@ -50,6 +51,7 @@ class Window:
         self._overdraft = 0
         """Bytes charged since the window became full. It stops overtaking, so that nobody waits for ever."""
         self._shard = shard
+        self._namespaces = namespaces
 
     def charge(self, size: int) -> None:
         self.used += size
@@ -73,7 +75,7 @@ class Window:
         shard, keys = self._shard, keys_of(operations)
         if self.is_behind(keys, is_forwarded):
             return False
-        if not any(is_write(each) or shard.namespaces.of(each.key).is_strict for each in operations):
+        if not any(is_write(each) or self._namespaces.of(each.key).is_strict for each in operations):
             return True  # The results do not wait for replicas.
         if shard.unconfirmed.links_more_than(keys, MAX_LINKED_BYTES):
             return False

@@ -14,7 +14,8 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.namespaces import Guarantee
-from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.changes import ChangeFeed
+from cacheservice.node.tombstones.source_versions import SourceVersions
 from cacheservice.node.tombstones.tombstones import RangeTombstone
 from cacheservice.ring import RingMember
 
@@ -25,7 +26,14 @@ FILTER_BYTES: Final = 1 << 20
 class WrittenKeys:
     """Records the keys written from the loss of a node until the handoff after its return has ended."""
 
-    def __init__(self, shard: Shard, clock: Clock, ownership: Ownership) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        source_versions: SourceVersions,
+        changes: ChangeFeed,
+        clock: Clock,
+        ownership: Ownership,
+    ) -> None:
         self._bits = bytearray()
         self._since = 0
         self._layout: Layout | None = None
@@ -33,7 +41,9 @@ class WrittenKeys:
         self._ring: set[str] = set()
         self._stopped_at: int | None = None
         """After `resume`, until the first handoff has ended, and so no other node has taken keys."""
-        self._shard = shard
+        self._node_id = node_id
+        self._source_versions = source_versions
+        self._changes = changes
         self._clock = clock
         self._ownership = ownership
 
@@ -43,7 +53,7 @@ class WrittenKeys:
 
     def term_began(self, *, has_rejoined: bool) -> None:
         current, served = self._ownership.configuration, self._ownership.served_under
-        is_split = self._shard.source_versions.is_split
+        is_split = self._source_versions.is_split
         stopped_at = self._stopped_at
         if stopped_at is not None and self._layout is None:
             # No key for which this node is still in sync can have been written without it.
@@ -57,13 +67,13 @@ class WrittenKeys:
         has_new_node = not self._ring.issuperset([each.node_id for each in current.target])
         is_broken = has_rejoined or (has_new_node and self._stopped_at is None)
         if self._layout is not None and (is_broken or (current.is_placed and not is_split)):
-            self._shard.changes.listeners.remove(self)
+            self._changes.listeners.remove(self)
             self._layout, self._bits = None, bytearray()
         if self._layout is None and is_split and not has_rejoined:
             self._begin(served, served.target, self._clock.now_ms())
 
     def _begin(self, configuration: Configuration, ring: tuple[RingMember, ...], since: int) -> None:
-        self._shard.changes.listeners.append(self)
+        self._changes.listeners.append(self)
         self._layout, self._bits = Layout(configuration, Guarantee.VOLATILE), bytearray(FILTER_BYTES)
         self._ring = {each.node_id for each in ring}
         self._since = since
@@ -73,7 +83,7 @@ class WrittenKeys:
         if self._layout is None or since < self._since:
             return False
         is_marked = all(self._bits[bit >> 3] >> (bit & 7) & 1 for bit in _bits_of(key))
-        return not is_marked and self._shard.node_id in self._layout.holders(key).in_sync
+        return not is_marked and self._node_id in self._layout.holders(key).in_sync
 
     def key_changed(self, key: str, version: int) -> None:  # noqa: ARG002
         for bit in _bits_of(key):

@@ -20,6 +20,7 @@ from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T, then
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import (
     CollectionRead,
     Get,
@@ -85,6 +86,8 @@ class Coordinator:
     def __init__(
         self,
         shard: Shard,
+        namespaces: Namespaces,
+        max_response_bytes: int,
         ownership: Ownership,
         router: Router,
         transport: Transport,
@@ -92,6 +95,8 @@ class Coordinator:
         forwarder: Forwarder,
     ) -> None:
         self._shard = shard
+        self._namespaces = namespaces
+        self.max_response_bytes = max_response_bytes
         self._ownership = ownership
         self._router = router
         self._transport = transport
@@ -107,7 +112,7 @@ class Coordinator:
         self._create_future: Callable[[], asyncio.Future[Any]] | None = None
         primary.reroute = self._reroute
         queue = WindowQueue(
-            shard.account, shard.max_response_bytes, primary.window, router, self._resume, self.spawn
+            shard.account, max_response_bytes, primary.window, router, self._resume, self.spawn
         )
         primary.enqueue = queue.add
 
@@ -209,7 +214,7 @@ class Coordinator:
         kind, key = kind_of(operation), operation.key
         if kind == ALONE or (kind == READ and self._are_values_large):
             return None
-        if ownership.is_strict(key) or (shard.disk.has_journal and shard.namespaces.awaits_disk(key)):
+        if ownership.is_strict(key) or (shard.disk.has_journal and self._namespaces.awaits_disk(key)):
             return None
         holders = ownership.holders(key)
         if holders.primary != self._router.node_id:
@@ -424,7 +429,7 @@ class Coordinator:
     def _on_read(self, attempt: _Attempt, keys: list[str], reply: PendingReply[Reads | None]) -> None:
         reads, call = self._end_attempt(attempt, reply), attempt.calls[0]
         if reads is not None and not reads.errors:
-            call.finish(reads.fit(self._shard.max_response_bytes))
+            call.finish(reads.fit(self.max_response_bytes))
         elif call.is_wanted():
             call.follow(
                 self.spawn(self._forwarder.finish_read(attempt.node_id, keys, reads, call.budget.deadline))

@@ -44,6 +44,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import MaybeDeferred, T
+from cacheservice.node.loading.loading import Loading
 from cacheservice.node.loading.waiting import Waiting
 from cacheservice.node.operations import (
     Get,
@@ -68,7 +69,7 @@ from cacheservice.node.requests.routing import (
     timed_bytes,
 )
 from cacheservice.node.requests.window_queue import BUFFERS, no_room, wait_until
-from cacheservice.node.shard.shard import Shard
+from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.tasks import resolve
 from cacheservice.telemetry.latency import OWNERS, WaitingFor
 
@@ -81,7 +82,9 @@ class Forwarder:
 
     def __init__(
         self,
-        shard: Shard,
+        colocation: Colocation,
+        loading: Loading,
+        max_response_bytes: int,
         clock: Clock,
         ownership: Ownership,
         router: Router,
@@ -91,7 +94,9 @@ class Forwarder:
         waiting: Waiting,
     ) -> None:
         self._node_id = router.node_id
-        self._shard = shard
+        self._colocation = colocation
+        self._loading = loading
+        self.max_response_bytes = max_response_bytes
         self._clock = clock
         self._ownership = ownership
         self._router = router
@@ -124,7 +129,7 @@ class Forwarder:
         # parts. The first has one pop, which may take an element of any size. Each other part has as many
         # pops as fit into the rest of the response, and limits them to MAX_POP_BYTES.
         results: list[Result] = []
-        room = response_limit(operations, self._shard.max_response_bytes) - ROW_BYTES * len(operations)
+        room = response_limit(operations, self.max_response_bytes) - ROW_BYTES * len(operations)
         while (start := len(results)) < len(operations):
             max_pops = room // MAX_POP_BYTES if start else 1
             part = operations[start : end_of_part(operations, start, max_pops)]
@@ -141,7 +146,7 @@ class Forwarder:
             results += map(partial(self._router.final_result, budget), part, done)
         if budget.in_flight_until and any(map(_is_failed_write, operations, results)):
             await asyncio.sleep(max(0, budget.in_flight_until + 1 - self._clock.now_ms()) / 1_000)
-        return fit_results(operations, results, self._shard.max_response_bytes)
+        return fit_results(operations, results, self.max_response_bytes)
 
     async def _retry_postponed(self, budget: RequestBudget, operation: Transaction, result: Result) -> Result:
         """Resends a transaction while its primary postpones it."""
@@ -216,7 +221,7 @@ class Forwarder:
 
     def _with_later_reads(self, keys: list[str], failed: list[int]) -> list[int]:
         """Adds the later reads of the same colocated namespaces, which would else show an older state."""
-        colocation = self._shard.colocation
+        colocation = self._colocation
         if not colocation.names:
             return failed
         rows, namespaces = set(failed), set()
@@ -292,7 +297,7 @@ class Forwarder:
         A primary responds with about one window of results, and requests to it may share that message.
         """
         until = wait_until(budget)
-        room = response_limit(operations, self._shard.max_response_bytes)
+        room = response_limit(operations, self.max_response_bytes)
         rows = _left_over(operations, results)
         while rows:
             if any(result is None for result in results):  # The rest must not overtake what is routed again.
@@ -328,7 +333,7 @@ class Forwarder:
 
         It reads them again in one message, whose response has only the values that have changed.
         """
-        tags = [self._shard.colocation.tag_of(each.key) for each in operations]
+        tags = [self._colocation.tag_of(each.key) for each in operations]
         counts = Counter(tags)
         rows = [row for row, each in enumerate(operations) if counts[tags[row]] > 1 and only_reads(each)]
         if any(results[row] is None for row in rows):
@@ -366,7 +371,7 @@ class Forwarder:
             # A new term wakes all reads at once, and the front ends' budgets see only finished results.
             while self._read_bytes >= BYTES_PER_TURN and all(map(only_reads, operations)):  # noqa: ASYNC110
                 await asyncio.sleep(0)
-            if self._shard.loading.borrows:
+            if self._loading.borrows:
                 await self._waiting.borrow_for(operations, wait_until(budget))
             outcome = apply()
         if outcome is None:
@@ -498,7 +503,7 @@ class Forwarder:
             remaining = self._with_later_reads(keys, remaining)
             operations = [Get(keys[row]) for row in remaining]
             reads.put(remaining, await self.get_each(operations, left_ms, values_only=values_only))
-        return reads.fit(self._shard.max_response_bytes)
+        return reads.fit(self.max_response_bytes)
 
     async def _get_large(self, keys: list[str], timeout_ms: int, *, values_only: bool) -> Reads:
         budget = self._router.new_budget(timeout_ms, MAX_HOPS)

@@ -100,8 +100,8 @@ class _Applied:
 class _ResponseRoom:
     """Decides which results of a batch fit into its response. Sizes are in bytes."""
 
-    def __init__(self, shard: Shard, operations: Sequence[Operation]) -> None:
-        self.limit = response_limit(operations, shard.max_response_bytes) - ROW_BYTES * len(operations)
+    def __init__(self, shard: Shard, max_response_bytes: int, operations: Sequence[Operation]) -> None:
+        self.limit = response_limit(operations, max_response_bytes) - ROW_BYTES * len(operations)
         self.used = 0
         self.written = 0
         """The part of `used` that transactions have written."""
@@ -112,7 +112,7 @@ class _ResponseRoom:
         if any(self._sizes):
             # A pop usually returns a small part of its list, so it counts only once its turn has come.
             reads = [0 if is_pop(each) else self._sizes[row] for row, each in enumerate(operations)]
-            self._omitted.update(overflowing_positions(reads, shard.max_response_bytes))
+            self._omitted.update(overflowing_positions(reads, max_response_bytes))
 
     def admits(self, position: int, operation: Operation, is_after_write: bool) -> bool:
         """Whether the next operation may be executed. An earlier write may have changed its result's size."""
@@ -143,9 +143,16 @@ class Primary:
     """Executes operations on this node. Unless they wait for room, the shard has changed on return."""
 
     def __init__(
-        self, shard: Shard, clock: Clock, peers: Peers, ownership: Ownership, replicator: Replicator
+        self,
+        shard: Shard,
+        max_response_bytes: int,
+        clock: Clock,
+        peers: Peers,
+        ownership: Ownership,
+        replicator: Replicator,
     ) -> None:
         self._shard = shard
+        self.max_response_bytes = max_response_bytes
         self._clock = clock
         self._peers = peers
         self._ownership = ownership
@@ -267,7 +274,7 @@ class Primary:
 
         Stops after `max_charge` bytes, and then shortens `applied.operations`.
         """
-        room = _ResponseRoom(self._shard, applied.operations)
+        room = _ResponseRoom(self._shard, self.max_response_bytes, applied.operations)
         for position, operation in enumerate(applied.operations):
             changes_before = len(applied.changes)
             if applied.charge >= max_charge and not room.is_full:
@@ -280,7 +287,7 @@ class Primary:
                 max_charge = self.window.limit
                 if is_local and not isinstance(operation, Transaction):
                     # A gRPC client's later batches would overtake the rest.
-                    max_charge = self._shard.max_response_bytes
+                    max_charge = self.max_response_bytes
                 room.is_full = applied.charge >= max_charge
             if room.used >= self.window.limit and _is_left_for_next_piece(applied.budget, operation):
                 room.is_full = True
@@ -332,7 +339,7 @@ class Primary:
         max_keys = MAX_BATCH - len(applied.changes) - (len(applied.operations) - position - 1)
         if applied.changes and len(operation.keys) >= max_keys:
             raise too_large()
-        max_bytes = room.limit - room.used if position else self._shard.max_response_bytes
+        max_bytes = room.limit - room.used if position else self.max_response_bytes
         result, changes = self.transactions.execute(operation, refusal, max_bytes, self.observer, max_keys)
         for change in changes:
             applied.add(position, change)
@@ -488,7 +495,7 @@ class Primary:
             return results
         for position, result in takeover.results.items():
             results[position] = result
-        return fit_results(operations, results, self._shard.max_response_bytes)
+        return fit_results(operations, results, self.max_response_bytes)
 
     def _apply_one(self, operation: Operation) -> tuple[Result, Change | None]:
         shard, key = self._shard, operation.key

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import logging
 from enum import IntEnum
+from random import Random
 from typing import Final
 
+from cacheservice.clock import Clock
 from cacheservice.errors import format_key
 from cacheservice.node.loading.load_limits import LoadLimits
-from cacheservice.node.memory.budgets import BudgetedTable, text_bytes
-from cacheservice.node.namespaces import NamespacePolicy
+from cacheservice.node.memory.budgets import BudgetedTable, Budgets, text_bytes
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Lease, Verification
 from cacheservice.node.shard.observer import HitVerifier
 from cacheservice.node.shard.shard import Shard
@@ -81,34 +83,45 @@ class _Check:
 class Verifier(HitVerifier):
     """Verifies the hits on the keys whose primary is this node. Times are those of Clock.now_ms."""
 
-    def __init__(self, shard: Shard) -> None:
-        namespaces = shard.namespaces
+    def __init__(
+        self,
+        node_id: str,
+        shard: Shard,
+        clock: Clock,
+        namespaces: Namespaces,
+        budgets: Budgets,
+        random: Random,
+    ) -> None:
         self.is_on = any(policy.verify for policy in (namespaces.default, *namespaces.by_name.values()))
         self.by_namespace: dict[str, VerifiedHits] = {
             name: VerifiedHits() for name, policy in namespaces.by_name.items() if policy.verify
         }
         self._shard = shard
+        self._node_id = node_id
+        self._clock = clock
+        self._namespaces = namespaces
+        self._random = random
         self._first_loads = LoadLimits(namespaces, _half_rate)
         self._second_loads = LoadLimits(namespaces, _half_rate)
         self._unreviewed: list[str] = []
         self._checks: BudgetedTable[str, _Check] = BudgetedTable(
-            shard.budgets, "verifications", MAX_CHECK_BYTES, self._evict
+            budgets, "verifications", MAX_CHECK_BYTES, self._evict
         )
         self._reviews_at = 0
 
     def ring_changed(self, ring: Ring) -> None:
-        self._first_loads.ring_changed(ring, self._shard.node_id)
-        self._second_loads.ring_changed(ring, self._shard.node_id)
+        self._first_loads.ring_changed(ring, self._node_id)
+        self._second_loads.ring_changed(ring, self._node_id)
 
     def lease_for(self, key: str, packed: bytes, short_first: bool, now: int) -> Lease | None:
         shard = self._shard
-        share = shard.namespaces.of(key).verify
+        share = self._namespaces.of(key).verify
         if not share:
             return None
         check = self._checks.rows.get(key)
         if check is not None and not self._review(key, check, packed, now):
             check = None
-        is_sampled = shard.random.random() < share
+        is_sampled = self._random.random() < share
         if check is not None:
             if is_sampled and shard.loading.admits_verification(key, self._first_loads.of(key), now):
                 check.hits += 1
@@ -138,7 +151,7 @@ class Verifier(HitVerifier):
             self._conclude(key, Verdict.CURRENT, now)
         elif check.stage is _Stage.FIRST_LOAD:
             check.stage, check.digest = _Stage.GRACE, found.digest
-            check.grace_ends = now + self._shard.namespaces.of(key).verify_grace_ms
+            check.grace_ends = now + self._namespaces.of(key).verify_grace_ms
         elif self._review(key, check, packed, now):
             is_stale = found.digest == check.digest
             self._conclude(key, Verdict.STALE if is_stale else Verdict.UNSTABLE, now)
@@ -202,7 +215,7 @@ class Verifier(HitVerifier):
             self._conclude(key, Verdict.UNCONFIRMED, now)
 
     def _evict(self, key: str) -> None:
-        self._give_up(key, self._shard.clock.now_ms())
+        self._give_up(key, self._clock.now_ms())
 
     def _conclude(self, key: str, verdict: Verdict, now: int) -> None:
         name = self._shard.recent_traffic.name_of(key)

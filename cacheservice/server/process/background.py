@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from cacheservice.clock import Clock
+from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.shard.compression import TrainingJob
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.process.memory import ConnectionLoan, MemoryLimiter, NodeBuffers, resident_bytes
@@ -37,7 +38,7 @@ async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
         await asyncio.sleep(_RESTART_SECONDS)
 
 
-async def maintain_store(shard: Shard, clock: Clock) -> None:
+async def maintain_store(shard: Shard, scheduler: Scheduler, clock: Clock, budgets: Budgets) -> None:
     """Removes expired entries, leases, tombstones and other leftovers from the shard in steps, forever.
 
     Each chore is tried every _IDLE_MS, and repeated for as long as it returns True.
@@ -53,7 +54,7 @@ async def maintain_store(shard: Shard, clock: Clock) -> None:
         ("tombstones", shard.range_tombstones.expire),
         ("freeing", partial(now, shard.lazy_free.maintain)),
         ("completions", partial(now, shard.completions.expire)),
-        ("memory", shard.budgets.trim),
+        ("memory", budgets.trim),
         ("compression", shard.compression.maintain),
         ("verification", partial(now, shard.verifier.maintain)),
     ]
@@ -62,7 +63,7 @@ async def maintain_store(shard: Shard, clock: Clock) -> None:
         while busy and clock.now_ms() < until:
             tried, busy = busy, []
             for job, step in tried:
-                await shard.scheduler.pause(job)
+                await scheduler.pause(job)
                 if step():
                     busy.append((job, step))
         if not busy:

@@ -266,3 +266,11 @@ def key_owned_by(*owners: str) -> str:
 
 def outsider(key: str) -> str:
     return next(name for name in NAMES if name not in RING.owners(key, 2))
+
+
+def limit_messages(node: Node, max_bytes: int) -> None:
+    """Changes `max_response_bytes` in a running node's shard, and in the parts that route and replicate."""
+    node.shard.max_response_bytes = node.coordinator.max_response_bytes = max_bytes
+    node.forwarder.max_response_bytes = node.primary.max_response_bytes = max_bytes
+    node.replicator.max_response_bytes = node.replicator.copies.max_response_bytes = max_bytes
+    node.reconciliation.max_response_bytes = max_bytes

@@ -75,7 +75,7 @@ def node_with(clock: ManualClock) -> Node:
 
 async def blocks_of(node: Node, clock: ManualClock) -> list[SnapshotBlock]:
     """What a file would have: bytes, in the order of their places."""
-    blocks = [block async for block in capture(node.shard, clock)]
+    blocks = [block async for block in capture(node.shard, node.scheduler, node.namespaces, clock)]
     return [
         SnapshotBlock(block.kind, block.warmth, unpack_rows(pack_rows(block.rows)))
         for block in sorted(blocks, key=lambda block: block.restore_order)
@@ -205,7 +205,7 @@ async def test_a_capture_tolerates_concurrent_writes_and_removals() -> None:
     for number in range(5_000):
         merging.merge(node.shard, Change.of(f"{number}", Entry(b"old", 1, NOW)))
     blocks = []
-    async for block in capture(node.shard, clock):
+    async for block in capture(node.shard, node.scheduler, node.namespaces, clock):
         blocks.append(block)
         if len(blocks) == 1:
             merging.merge(node.shard, Change("7", 2, None))
@@ -248,7 +248,7 @@ async def test_a_snapshot_lacks_the_entries_of_a_running_sweep_whose_range_tombs
     await asyncio.sleep(0)
     clock.advance(RANGE_TOMBSTONE_MS)
     node.shard.range_tombstones.expire()
-    blocks = [block async for block in capture(node.shard, clock)]
+    blocks = [block async for block in capture(node.shard, node.scheduler, node.namespaces, clock)]
     is_captured.set_result({})
     await applying
     blocks.sort(key=lambda block: block.restore_order)

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
+from tests.unit.node.nodes import limit_messages
 from tests.unit.server.internals import node_of
 from tests.unit.server.reports import ring_at
 
@@ -74,7 +75,7 @@ async def test_pipelined_reads_do_not_go_back_in_time() -> None:
         await writer(f"MSET large {PADDING} larger {PADDING * 3}")
         await writer("HSET h " + " ".join(f"{member} v" for member in MEMBERS))
         for server in cluster.servers.values():
-            node_of(server).shard.max_response_bytes = 5 * len(PADDING)
+            limit_messages(node_of(server), 5 * len(PADDING))
         disordered = set()
         async with writing(writer, commands):
             for node_id in cluster.servers:

@@ -14,7 +14,7 @@ from cacheservice.node.batches.columns import Reads
 from cacheservice.node.batches.response_size import ROW_BYTES, overflowing_positions
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.operations import Get, GetResult, Set
-from tests.unit.node.nodes import TIMEOUT_MS, Cluster
+from tests.unit.node.nodes import TIMEOUT_MS, Cluster, limit_messages
 
 READS = 300
 VALUE = bytes(10_000)
@@ -35,7 +35,7 @@ def test_a_response_fits_its_limit_except_for_an_oversized_first_value(sizes: li
 @pytest.fixture
 def cluster(cluster: Cluster) -> Cluster:
     for node in cluster.nodes.values():
-        node.shard.max_response_bytes = MAX_ANSWER
+        limit_messages(node, MAX_ANSWER)
     return cluster
 
 

@@ -70,6 +70,6 @@ async def test_maintenance_drops_long_expired_leases_in_short_steps() -> None:
     at.clock.advance(LEASE_MS + LATE_MS)
     assert leases.maintain()
     assert leases.held == 2 * EXPIRATIONS_PER_STEP
-    keeping = asyncio.create_task(maintain_store(at.shard, at.clock))
+    keeping = asyncio.create_task(maintain_store(at.shard, at.shard.scheduler, at.clock, at.shard.budgets))
     await until(lambda: not leases.held)
     keeping.cancel()

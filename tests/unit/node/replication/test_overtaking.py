@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice.node.operations import Set, SetResult, bytes_in
 from cacheservice.node.shard import merging, writing
-from tests.unit.node.nodes import Cluster, keys_owned_by
+from tests.unit.node.nodes import Cluster, keys_owned_by, limit_messages
 
 KEY, OTHER = keys_owned_by("n2", "n3")[:2]
 
@@ -85,7 +85,7 @@ async def test_a_cancelled_batch_does_not_block_its_keys(cluster: Cluster) -> No
 @pytest.mark.parametrize("keys", [[KEY] * 6, keys_owned_by("n2", "n3")[:6]], ids=["one key", "many keys"])
 async def test_values_that_a_confirmation_lacks_fit_into_messages(cluster: Cluster, keys: list[str]) -> None:
     primary = cluster.nodes["n2"]
-    primary.shard.max_response_bytes = 3_000
+    limit_messages(primary, 3_000)
     for key in keys:
         writing.apply(primary.shard, Set(key, bytes(1_000)))
     cluster.requests.clear()

@@ -135,7 +135,10 @@ async def test_a_snapshot_has_no_dictionary_of_a_namespace_without_entries() -> 
     for number in range(20):
         writing.apply(at.shard, Delete(f"a:{number}"))
     dictionaries: dict[str, Dictionary] = {}
-    assert [block async for block in capture(at.shard, at.clock, dictionaries)]
+    assert [
+        block
+        async for block in capture(at.shard, at.shard.scheduler, at.shard.namespaces, at.clock, dictionaries)
+    ]
     assert dictionaries == {"b": dictionary_of(at, "b")}
 
 

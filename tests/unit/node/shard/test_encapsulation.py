@@ -1,4 +1,7 @@
-"""Only the shard and its parts assign to their fields. The layers above call methods."""
+"""The shard gives access to entries and to what is remembered about them, and to nothing else.
+
+Only the shard and its parts assign to their fields. The layers above call methods.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,21 @@ INSIDE = ("node/shard", "node/collections", "node/loading", "node/memory", "node
 """The folders that define the shard and its parts."""
 SHARED = {"Budgets", "Scheduler"}
 """The server makes and configures these, and lends them to the shard."""
+LENT = {"scheduler", "clock", "budgets", "random", "node_id", "namespaces", "max_response_bytes"}
+"""What the shard holds for its own use. Other parts get these as arguments."""
+READERS = {
+    # The wiring.
+    "node/node.py": {"scheduler", "budgets", "random", "namespaces", "max_response_bytes"},
+    # It wires three parts of its own, and its constructor would need fourteen arguments.
+    "node/invalidation/coordination.py": {"budgets", "random", "namespaces"},
+    # These execute on the shard, like the functions in node/shard.
+    "node/rebalancing/colder.py": {"random", "namespaces"},
+    "node/rebalancing/plan.py": {"clock", "node_id", "namespaces"},
+    "node/transactions/execution.py": {"namespaces", "max_response_bytes"},
+    "node/transactions/keyspace.py": {"random", "node_id", "namespaces", "max_response_bytes"},
+    "node/transactions/open_keyspace.py": {"namespaces"},
+}
+"""The modules outside node/shard that read any of `LENT` from the shard, and what they read."""
 
 
 def part_names() -> set[str]:
@@ -117,3 +135,29 @@ def test_nothing_outside_the_shard_assigns_to_its_fields(pytestconfig: pytest.Co
 )
 def test_assignments_are_found_through_aliases(source: str, field: str) -> None:
     assert assignments(source, part_names()) == [field]
+
+
+def lent_fields_read(source: str) -> set[str]:
+    """Returns those of `LENT` that the source reads from a shard, which is known by its name."""
+    if "shard" not in source:
+        return set()
+    return {
+        node.attr
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Attribute) and node.attr in LENT and ast.unparse(node.value).endswith("shard")
+    }
+
+
+def test_the_shard_gives_access_only_to_entries(pytestconfig: pytest.Config) -> None:
+    package = pytestconfig.rootpath / "cacheservice"
+    found = {
+        path.relative_to(package).as_posix(): fields
+        for path in package.rglob("*.py")
+        if not path.is_relative_to(package / "node/shard") and (fields := lent_fields_read(path.read_text()))
+    }
+    assert found == READERS
+
+
+@pytest.mark.parametrize("shard", ["shard", "self._shard", "self._node.shard"])
+def test_reads_are_found_under_each_name_of_the_shard(shard: str) -> None:
+    assert lent_fields_read(f"{shard}.store.peek(node.node_id, {shard}.clock.now_ms())") == {"clock"}

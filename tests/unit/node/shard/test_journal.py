@@ -139,7 +139,7 @@ class Disk:
 
     async def write(self, node: Node, clock: ManualClock, held: Photograph) -> None:
         self.taken = SnapshotTime.of(clock)
-        blocks = [block async for block in capture(node.shard, clock)]
+        blocks = [block async for block in capture(node.shard, node.scheduler, node.namespaces, clock)]
         self.snapshot = sorted(blocks, key=lambda block: block.restore_order)
         self.journal = []
         self.expected = held

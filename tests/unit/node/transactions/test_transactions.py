@@ -24,7 +24,7 @@ from cacheservice.node.transactions.execution import execute
 from cacheservice.resp.protocol import encode
 from cacheservice.resp.transaction import EXPIRY_ONLY, build
 from cacheservice.server.auth.access import required_rights
-from tests.unit.node.nodes import Cluster, key_owned_by
+from tests.unit.node.nodes import Cluster, key_owned_by, limit_messages
 from tests.unit.node.shard.compressing import Fixture, record
 from tests.unit.node.transactions.running import STRICT, run, transaction
 
@@ -90,7 +90,7 @@ async def test_a_command_that_fails_is_undone_alone(cluster: Cluster) -> None:
 
 
 async def test_a_transaction_whose_response_does_not_fit_has_no_effect(cluster: Cluster) -> None:
-    cluster.nodes["n2"].shard.max_response_bytes = 10_000
+    limit_messages(cluster.nodes["n2"], 10_000)
     await cluster.write("n1", A, bytes(6_000))
     assert isinstance(await run(cluster, f"GET {A}", f"GETDEL {A}"), InvalidArgument)
     results = await cluster.execute("n2", *map(transaction, (f"GET {A}", f"GETDEL {A}", f"DEL {A}")))

@@ -42,7 +42,9 @@ class Service(Fixture):
 
     def __init__(self, **policy: float) -> None:
         super().__init__(replace(POLICY, **policy))  # type: ignore[arg-type]
-        self.verifier = self.shard.verifier = Verifier(self.shard)
+        self.verifier = self.shard.verifier = Verifier(
+            "n1", self.shard, self.shard.clock, self.shard.namespaces, self.shard.budgets, self.shard.random
+        )
         self.loads = 0
         self.is_hit = False
 
