@@ -19,7 +19,7 @@ A call fails if it gets an error or misses. A missing entry ends the run, except
 The rows of the second table share a cluster of their own. Each second, a client changes 200 keys, a fifth of
 them by deletion, and reads 200 hot keys and 200 changed ones.
 
-    pause    one of three pauses for 12 seconds
+    pause    one of three is frozen for 12 seconds
     back     it gets SIGTERM, and starts again with its volume
     killed   it gets SIGKILL, and starts again
     gone     it gets SIGKILL, and stays away

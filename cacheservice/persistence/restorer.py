@@ -246,7 +246,7 @@ class Restorer:
         self._config = config
         self._uncertain_ms = 0
         self._resumes = False
-        """Whether the files have the whole state of a process that restarts gracefully, and is awaited."""
+        """Whether the files have the whole state of a process that stopped for a restart, and is awaited."""
         self._final: FinalSnapshot | None = None
         self._outdated: OutdatedEntries | None = None
         self._evicted: set[str] = set()

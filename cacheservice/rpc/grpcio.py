@@ -219,7 +219,7 @@ class GrpcioServer:
             and not path.startswith(self._priority_paths)
             and await check.has_closed(context.peer())
         ):
-            raise Aborted(CallStatus(UNAVAILABLE, "the connection was closed while the node paused"))
+            raise Aborted(CallStatus(UNAVAILABLE, "the connection was closed while the node was paused"))
 
     async def _run(self, call: _Call, method: Method, context: _GrpcContext) -> bytes:
         """Runs the servicer's method. Returns the serialised response; b"" for a stream of responses."""

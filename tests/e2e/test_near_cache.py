@@ -25,7 +25,7 @@ DEADLINE_SECONDS = 30
 
 @pytest.fixture
 def cluster(tmp_path: Path, fault: signal.Signals) -> Iterator[ProcessCluster]:
-    """A paused node must be excluded at once, so that its keys are overwritten while it pauses."""
+    """A paused node must be excluded at once, so that its keys are overwritten meanwhile."""
     made = ProcessCluster(len(NAMES), *(() if fault == signal.SIGSTOP else PATIENT), folder=tmp_path)
     yield settled(made)
     made.stop()

@@ -1,4 +1,4 @@
-"""Real processes whose packets get lost, or who pause."""
+"""Real processes whose packets get lost, or that are paused."""
 
 from __future__ import annotations
 

@@ -9,8 +9,8 @@
 #define WRITES   3
 #define ABSENCES 2
 
-#define ABSENT 0
-#define PARTNER  1
+#define ABSENT    0
+#define PARTNER   1
 #define TEMPORARY 2
 #define BIT(n)      (1 << (n))
 #define HAS(set, n) ((set) >> (n) & 1)
@@ -65,7 +65,7 @@ inline replicate() {
 
 inline end_delay() { is_delayed = false; is_replicated = false; process = 0; missed = 0; gaps = 0; batch = 0 }
 inline give_up() { end_delay(); may_be_lost = true; state = (state == caught_up -> returned : state) }
-inline reserve() { is_delayed = true; is_delivered = false; process = running }
+inline begin_delay() { is_delayed = true; is_delivered = false; process = running }
 
 #ifdef NO_GAPS
 #define HAS_GAP false
@@ -86,10 +86,10 @@ active proctype cluster() {
 
     /* The absent node falls silent, and is declared dead. */
     :: atomic { state == in_sync && partner_runs && absences < ABSENCES -> absences++; state = excluded }
-    :: atomic { state == excluded -> state = away; reserve() }
+    :: atomic { state == excluded -> state = away; begin_delay() }
     /* It restarts gracefully: it stays a member until the partial handoff has ended, and then writes its snapshot. */
     :: atomic {
-        state == in_sync && partner_runs && absences < ABSENCES -> absences++; state = away; reserve();
+        state == in_sync && partner_runs && absences < ABSENCES -> absences++; state = away; begin_delay();
         is_replicated = true; temporary_holds = true;
         snapshot[running] = entry[ABSENT]; volumes = volumes | BIT(running); running = 0; entry[ABSENT] = 0
     }

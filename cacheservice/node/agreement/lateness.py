@@ -98,7 +98,7 @@ class Lateness:
             peer.missed_reads += int(is_read)
 
     def excuse_all(self) -> None:
-        """Forgets the recent requests. Nodes that wait for one that pauses seem late too."""
+        """Forgets the recent requests. Nodes that wait for a paused one seem late too."""
         for peer in self._peers.values():
             peer.excuse()
 

@@ -62,7 +62,7 @@ class Links:
         self._tasks = Tasks()
 
     def tick(self, now: int) -> bool:
-        """Must be called every HEARTBEAT_MS. Returns whether this process has just paused."""
+        """Must be called every HEARTBEAT_MS. Returns whether this process has just stalled."""
         if now - self._ticked_at > HEARTBEAT_MS + STALL_MS:
             self._stalled_until = now
         self._ticked_at = now

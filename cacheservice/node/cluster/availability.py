@@ -425,7 +425,7 @@ def _waiting(facts: Facts) -> Iterator[Problem]:
         yield Problem(
             Cause.INVALIDATIONS,
             f"{facts.node_id} waits for journaled, strict or noeviction entries: "
-            "it gets more invalidations that may cover them than it can remember",
+            "it cannot remember all the invalidations that may cover them",
             "pause the invalidations until it has caught up, or raise max_memory",
         )
     elif facts.not_ready:

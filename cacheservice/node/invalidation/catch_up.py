@@ -114,7 +114,7 @@ class CatchUp:
         self._since = max(self._since, tombstone.version)
 
     def resume(self, saved: Configuration) -> None:
-        """Continues the process that restarts gracefully in `saved`, which left as a complete member."""
+        """Continues the process that stopped for a graceful restart in `saved`, as a complete member."""
         self._complete_in = saved.delayed_since
 
     def term_began(self, before: Configuration, *, is_unbroken: bool) -> None:

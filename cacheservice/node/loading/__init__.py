@@ -6,6 +6,8 @@ The rest of the program uses three modules:
 - waiting.py: `Waiting`, which is `node.waiting`. It waits for other callers' loads and for permits.
 - messages.py: what nodes send each other to lend permits.
 
+The verifier also uses the class `LoadLimits`, for a rate limit of its own.
+
 Behind `Loading` are the leases (leases.py), the permits of each origin and their queue (origins.py,
 permits.py), the rate limits (load_limits.py) and the settle windows (settling.py). Behind `Waiting` are
 lease_waits.py, loading_read.py and lending.py. docs/design/loading.md gives the reasons for the rules.

@@ -19,7 +19,7 @@ from cacheservice.node.rebalancing.plan import Round
 _log = logging.getLogger(__name__)
 
 LOG_MS = 5_000
-STALL_MS = 10_000
+STUCK_MS = 10_000
 """Time without any progress after which a handoff counts as stalled."""
 MIN_WINDOW_MS = 1_000
 MAX_WINDOW_MS = 20_000
@@ -144,7 +144,7 @@ class HandoffMeter:
         if obstacle := pause or self.obstacle:
             self._samples.clear()
             return Estimate(self._handoff, self._done, None, obstacle)
-        if now - self._advanced_at >= STALL_MS:
+        if now - self._advanced_at >= STUCK_MS:
             return Estimate(self._handoff, self._done, None, f"{self._node_id} makes no progress")
         return Estimate(self._handoff, self._done, self._left_ms(now))
 
@@ -242,7 +242,7 @@ class Estimator:
             self._working_at = now
         elif current.lagging:
             obstacles.append(f"{format_names(sorted(current.lagging))} must catch up first")
-        elif now - self._working_at >= STALL_MS:
+        elif now - self._working_at >= STUCK_MS:
             obstacles.append("all entries are sent, but the nodes have not agreed on the new ring")
         if obstacles:
             return Estimate(current.handoff, self._done, None, obstacles[0])

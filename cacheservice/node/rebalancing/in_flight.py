@@ -18,13 +18,13 @@ from collections.abc import Callable, Sequence
 from cacheservice.node.operations import Change
 
 
-class Sending:
+class ValueDelivery:
     """The requests of one write, or of one batch of a handoff."""
 
     def __init__(self) -> None:
         self.outstanding = 1
         """Number of requests without a response, plus one while more may be sent."""
-        self.overtaken: dict[Sending, None] = {}
+        self.overtaken: dict[ValueDelivery, None] = {}
         """Deliveries whose older values may arrive after these requests."""
         self.on_progress: list[Callable[[], None]] = []
         """Scheduled once, when planned values are sent or nothing is outstanding any more."""
@@ -37,24 +37,24 @@ class InFlight:
 
     def __init__(self) -> None:
         self.term = 0
-        self._latest: dict[str, dict[object, dict[str, Sending]]] = {}
+        self._latest: dict[str, dict[object, dict[str, ValueDelivery]]] = {}
         """By node, lane and key: the latest delivery of a value."""
-        self._planned: dict[tuple[str, str], list[Sending]] = {}
+        self._planned: dict[tuple[str, str], list[ValueDelivery]] = {}
         """By node and key: the deliveries that have read a value, and will send it in a later round."""
         self._ready: deque[Callable[[], None]] = deque()
 
-    def plan(self, delivery: Sending, node_id: str, key: str) -> None:
+    def plan(self, delivery: ValueDelivery, node_id: str, key: str) -> None:
         """Records a value that will be sent later. Call `unplan` once it is sent or given up."""
         self._planned.setdefault((node_id, key), []).append(delivery)
 
-    def unplan(self, delivery: Sending, node_id: str, key: str) -> None:
+    def unplan(self, delivery: ValueDelivery, node_id: str, key: str) -> None:
         deliveries = self._planned[node_id, key]
         deliveries.remove(delivery)
         if not deliveries:
             del self._planned[node_id, key]
         self._notify(delivery)
 
-    def ahead_of(self, delivery: Sending, node_id: str, lane: object, key: str) -> Sending | None:
+    def ahead_of(self, delivery: ValueDelivery, node_id: str, lane: object, key: str) -> ValueDelivery | None:
         """Returns an earlier delivery of the key that `delivery` could overtake on this lane, or None."""
         planned = self._planned[node_id, key]
         if planned[0] is not delivery:
@@ -64,7 +64,7 @@ class InFlight:
                 return by_key[key]
         return None
 
-    def add(self, delivery: Sending, node_id: str, lane: object, changes: Sequence[Change]) -> None:
+    def add(self, delivery: ValueDelivery, node_id: str, lane: object, changes: Sequence[Change]) -> None:
         """Records a request, and the deliveries that it may overtake. Call `release` on its response."""
         lanes = self._latest.setdefault(node_id, {})
         for other, by_key in lanes.items():
@@ -80,7 +80,7 @@ class InFlight:
                     delivery.overtaken[earlier] = None
         self.add_values(delivery, node_id, lane, [change.key for change in changes if change.size])
 
-    def add_values(self, delivery: Sending, node_id: str, lane: object, keys: list[str]) -> None:
+    def add_values(self, delivery: ValueDelivery, node_id: str, lane: object, keys: list[str]) -> None:
         """Like `add`, for a request with values of these keys that waits for no other."""
         delivery.outstanding += 1
         if keys:
@@ -89,16 +89,16 @@ class InFlight:
             for key in keys:
                 by_key[key] = delivery
 
-    def carrying(self, matches: Callable[[str], bool]) -> list[Sending]:
+    def carrying(self, matches: Callable[[str], bool]) -> list[ValueDelivery]:
         """Returns the latest deliveries of the values whose keys match."""
         lanes = [by_key for each in self._latest.values() for by_key in each.values()]
         return [delivery for by_key in lanes for key, delivery in by_key.items() if matches(key)]
 
-    def close(self, delivery: Sending) -> None:
+    def close(self, delivery: ValueDelivery) -> None:
         """Records that the delivery sends no more requests."""
         self.release(delivery)
 
-    def release(self, delivery: Sending) -> None:
+    def release(self, delivery: ValueDelivery) -> None:
         """Records that one of the delivery's requests has arrived, or never will."""
         delivery.outstanding -= 1
         if delivery.outstanding:
@@ -115,7 +115,7 @@ class InFlight:
         delivery.overtaken = {}
         self._notify(delivery)
 
-    def _notify(self, delivery: Sending) -> None:
+    def _notify(self, delivery: ValueDelivery) -> None:
         if delivery.on_progress:
             self._ready.extend(delivery.on_progress)
             delivery.on_progress.clear()

@@ -1,4 +1,4 @@
-"""Keeps a node's hints by the nodes that have yet to get them, so that each can recover on its own."""
+"""Groups a node's hints by the nodes that have yet to get them, so that each can recover on its own."""
 
 from __future__ import annotations
 

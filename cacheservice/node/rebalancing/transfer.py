@@ -14,7 +14,7 @@ from cacheservice.node.batches.entry_block import EntryBlock, keys_and_versions
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.operations import NO_BASE, Change
-from cacheservice.node.rebalancing.in_flight import InFlight, Sending
+from cacheservice.node.rebalancing.in_flight import InFlight, ValueDelivery
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches, blocks_of, changes_of
@@ -200,7 +200,7 @@ class Transfer:
     async def _hand_over(
         self, node_id: str, batch: Sequence[Change], size: int, term: int, *, if_room: bool
     ) -> list[int]:
-        delivery = Sending()
+        delivery = ValueDelivery()
         keys = batch.keys if isinstance(batch, EntryBlock) else [each.key for each in batch if each.size]
         self._in_flight.add_values(delivery, node_id, object(), keys)  # Each batch has a lane of its own.
         try:

@@ -382,7 +382,7 @@ class Replica:
         """Whether an entry may evict colder ones: a handoff brings the copy that will be read."""
         current, namespaces = self._ownership.configuration, self._namespaces
         if not current.is_moving or (current.is_partial and not namespaces.of(key).is_retained):
-            return False  # A restarting node keeps such an entry, and the colder ones would be lost.
+            return False  # A node that stops for a restart keeps it, and the colder ones would be lost.
         return self._is_next_primary(key) and not namespaces.awaits_disk(key)
 
     def _displace_for_small(self, changes: Sequence[Change], versions: list[int]) -> None:

@@ -21,7 +21,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
-from cacheservice.node.rebalancing.in_flight import InFlight, Sending
+from cacheservice.node.rebalancing.in_flight import InFlight, ValueDelivery
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.pacer import Pacer
@@ -68,7 +68,7 @@ class _Write:
         """The (replica, key) pairs that lack the base of a large collection. The write waits for them."""
         self.takeover: Takeover | None = None
         self.is_taken_over = False
-        self.delivery: Sending | None = None
+        self.delivery: ValueDelivery | None = None
         """None while the write sends no requests."""
         self.may_overtake = True
         """False once all earlier values of the keys have arrived; see rebalancing/in_flight.py."""
@@ -239,7 +239,7 @@ class Replicator:
         """Sends a write's changes to their replicas, and adds a hint for each key with an excluded owner."""
         if write.is_listed or self._ownership.is_minority:
             self.forked.sending(write.original, write.began)
-        delivery = write.delivery = Sending()
+        delivery = write.delivery = ValueDelivery()
         by_node: dict[str, list[int]] = {}
         grouped: dict[str, list[int]] = {}
         unconfirmed = self._shard.unconfirmed.by_key
@@ -261,7 +261,11 @@ class Replicator:
             self._send_round(write, by_node)
 
     def _start_groups(
-        self, write: _Write, delivery: Sending, groups: dict[Group, list[int]], others: dict[str, list[int]]
+        self,
+        write: _Write,
+        delivery: ValueDelivery,
+        groups: dict[Group, list[int]],
+        others: dict[str, list[int]],
     ) -> None:
         schedule = Schedule(write.changes, others, self.max_response_bytes)
         for group, rows in groups.items():
@@ -274,7 +278,9 @@ class Replicator:
             self.in_flight.plan(delivery, node_id, key)
         self._send_planned(write, delivery, schedule.rounds)
 
-    def _send_planned(self, write: _Write, delivery: Sending, rounds: list[dict[str, list[int]]]) -> None:
+    def _send_planned(
+        self, write: _Write, delivery: ValueDelivery, rounds: list[dict[str, list[int]]]
+    ) -> None:
         """Sends the next round, as soon as none of its transactions can overtake an older value.
 
         Later writes of their keys belong to the same groups, and queue behind it. So there is no deadlock.
@@ -293,7 +299,7 @@ class Replicator:
         for node_id, key in keys:
             self.in_flight.unplan(delivery, node_id, key)
 
-    def _ahead_of(self, delivery: Sending, node_id: str, changes: list[Change]) -> Sending | None:
+    def _ahead_of(self, delivery: ValueDelivery, node_id: str, changes: list[Change]) -> ValueDelivery | None:
         lane = self._transport.lane(node_id, changes)
         for change in changes:
             if self._shard.unconfirmed.is_pending(change):
@@ -367,7 +373,7 @@ class Replicator:
         if not baseless and write.baseless is baseless and write in self._writes:
             self._restart(write, True)
 
-    def _confirm_after(self, write: _Write, overtaken: list[Sending]) -> None:
+    def _confirm_after(self, write: _Write, overtaken: list[ValueDelivery]) -> None:
         """Has the replicas confirm the keys again, once the overtaken values have arrived."""
         if not write.may_overtake or write not in self._writes:
             return  # A new term has begun, or the write has failed.
@@ -423,7 +429,7 @@ class Replicator:
     def _on_response(
         self,
         write: _Write,
-        delivery: Sending,
+        delivery: ValueDelivery,
         node_id: str,
         term: int,
         rows: list[int],

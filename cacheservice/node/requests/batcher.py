@@ -1,6 +1,6 @@
 """Collects the lone operations of one turn of the event loop, so that they share a commit or a message.
 
-Only operations that would wait for the same nodes share a group; see docs/design/batching.md.
+Only operations that would wait for the same nodes share a batch; see docs/design/batching.md.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from cacheservice.telemetry.latency import CALL_WAITS, CallWaits
 
 MAX_CALLS: Final = 128
 MAX_BYTES: Final = 192 << 10
-"""At either limit, the groups begin before the turn ends. So none needs the streams for large requests."""
+"""At either limit, the batches begin before the turn ends. So none needs the streams for large requests."""
 MAX_VALUE_BYTES: Final = 32 << 10
 """Size from which copying a value costs more than batching saves."""
 DEADLINE_PARTS: Final = 32
-"""A call joins a group whose first deadline differs from its own by at most one part in so many."""
+"""A call joins a batch whose first deadline differs from its own by at most one part in so many."""
 
 ALONE: Final = 0
 READ: Final = 1
@@ -136,13 +136,13 @@ class CallBatch:
 
 
 class Batcher:
-    """Holds calls until the sockets have been read, and then passes each group to `begin`."""
+    """Holds calls until the sockets have been read, and then passes each batch to `begin`."""
 
     def __init__(self, begin: Callable[[CallBatch], None]) -> None:
         self.expects_calls = False
         """Whether calls are held, or have met in the last turn that had any. The next is likely to, too."""
         self._begin = begin
-        self._groups: list[CallBatch] = []
+        self._batches: list[CallBatch] = []
         self._by_key: dict[str, CallBatch] = {}
         self._calls = 0
         self._bytes = 0
@@ -153,13 +153,13 @@ class Batcher:
         if self._calls >= MAX_CALLS or self._bytes >= MAX_BYTES:
             self.flush()
         operation = call.operations[0]
-        key, group = operation.key, self._group_for(target, kind, term, call.budget)
+        key, batch = operation.key, self._batch_for(target, kind, term, call.budget)
         earlier = self._by_key.get(key)
-        if earlier is not None and earlier is not group:
+        if earlier is not None and earlier is not batch:
             self._start(earlier)
-        self._by_key[key] = group
-        group.calls.append(call)
-        group.budget.deadline = min(group.budget.deadline, call.budget.deadline)
+        self._by_key[key] = batch
+        batch.calls.append(call)
+        batch.budget.deadline = min(batch.budget.deadline, call.budget.deadline)
         self._calls += 1
         self._bytes += len(key) + (len(operation.value) if isinstance(operation, Set) else 0)
         if not self._calls_in_turn:
@@ -168,43 +168,43 @@ class Batcher:
         self._calls_in_turn += 1
 
     def flush_keys(self, keys: list[str]) -> None:
-        """Begins the groups with any of these keys, so that the next operation does not overtake them."""
-        if self._groups:
+        """Begins the batches with any of these keys, so that the next operation does not overtake them."""
+        if self._batches:
             for key in keys:
-                group = self._by_key.get(key)
-                if group is not None:
-                    self._start(group)
+                batch = self._by_key.get(key)
+                if batch is not None:
+                    self._start(batch)
 
     def flush(self) -> None:
-        """Begins all groups."""
-        while self._groups:
-            self._start(self._groups[0])
+        """Begins all batches."""
+        while self._batches:
+            self._start(self._batches[0])
         self._calls = self._bytes = 0
 
-    def _group_for(self, target: object, kind: int, term: int, budget: RequestBudget) -> CallBatch:
+    def _batch_for(self, target: object, kind: int, term: int, budget: RequestBudget) -> CallBatch:
         caller: str = CALLER.get()
-        for group in self._groups:
-            if group.takes(target, kind, caller, budget):
-                return group
-        self._groups.append(CallBatch(target, kind, term, caller, budget))
-        return self._groups[-1]
+        for batch in self._batches:
+            if batch.takes(target, kind, caller, budget):
+                return batch
+        self._batches.append(CallBatch(target, kind, term, caller, budget))
+        return self._batches[-1]
 
     def _end_turn(self) -> None:
         self.expects_calls, self._calls_in_turn = self._calls_in_turn > 1, 0
         self.flush()
 
-    def _start(self, group: CallBatch) -> None:
-        self._groups.remove(group)
-        for call in group.calls:
+    def _start(self, batch: CallBatch) -> None:
+        self._batches.remove(batch)
+        for call in batch.calls:
             self._by_key.pop(call.operations[0].key, None)
-        group.calls = [call for call in group.calls if call.is_wanted()]
-        if group.calls:
-            group.context.run(self._run, group)
+        batch.calls = [call for call in batch.calls if call.is_wanted()]
+        if batch.calls:
+            batch.context.run(self._run, batch)
 
-    def _run(self, group: CallBatch) -> None:
+    def _run(self, batch: CallBatch) -> None:
         CALL_WAITS.set(None)  # Each call measures its own wait.
         try:
-            self._begin(group)
+            self._begin(batch)
         except Exception as error:  # A bug must fail these calls, and not the one that has flushed them.
-            for call in group.calls:
+            for call in batch.calls:
                 call.fail(error)

@@ -104,7 +104,7 @@ class Coordinator:
         self._forwarder = forwarder
         self.tasks = Tasks()
         self._window = primary.window
-        self._batcher = Batcher(self._begin_group)
+        self._batcher = Batcher(self._begin_batch)
         self._attempts = 0
         """Number of first attempts in flight."""
         self._are_values_large = False
@@ -229,17 +229,17 @@ class Coordinator:
         self._batcher.add(call, holders, kind, ownership.term)
         return call
 
-    def _begin_group(self, group: CallBatch) -> None:
+    def _begin_batch(self, batch: CallBatch) -> None:
         """Commits or forwards a batch of calls together. If their way is not clear, each finds its own."""
-        ownership, budget, calls = self._ownership, group.budget, group.calls
+        ownership, budget, calls = self._ownership, batch.budget, batch.calls
         operations = [call.operations[0] for call in calls]
         if (
-            group.term == ownership.term
+            batch.term == ownership.term
             and ownership.is_serving()
             and not ownership.has_new_holders_since(budget.term)
             and budget.clock.now_ms() < budget.deadline
         ):
-            if isinstance(group.target, str):
+            if isinstance(batch.target, str):
                 if node_id := self._router.other_primary([operations[0].key]):
                     self._forward(calls, operations, node_id, budget)
                     return

@@ -100,7 +100,7 @@ def next_delay(
 def with_absent_nodes_away(
     placed: Placement, staying: Collection[str], lagging: Collection[str]
 ) -> Placement:
-    """Returns the old placement after a partial handoff. The nodes that leave have no pending hints."""
+    """Returns the old placement after a partial handoff. The nodes that leave have sent all their hints."""
     ranks = dense_ranks({each: (each not in staying, each in lagging) for each in placed.ranks})
     return replace(
         placed, disks={each: disk for each, disk in placed.disks.items() if each in staying}, ranks=ranks

@@ -5,8 +5,7 @@ for longer, and their hints for it are *pending*. In a large cluster some node a
 recovery nor a handoff waits for all of them. The rules, as in tests/model/replication.pml:
 
 1. A member recovers once it has done its own part, and no member has pending hints for it. It also waits for
-the
-   excluded nodes that rank ahead of it, because they may have been its keys' primaries, with hints for it.
+   the excluded nodes that rank ahead of it, because they may have been its keys' primaries, and have hints.
 2. A handoff can end while members lag. They then share the last rank, and so are in sync for the keys that
    only they own. Therefore neither they nor these keys' earlier owners may have pending hints for them.
 

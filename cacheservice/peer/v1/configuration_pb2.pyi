@@ -371,7 +371,7 @@ class Reservation(_message.Message):
 
     @_builtins.property
     def absentees(self) -> _containers.MessageMap[_builtins.str, Global___Absentee]:
-        """The nodes that begin a graceful restart, are away, or have returned before the others."""
+        """The nodes that are stopping for a restart, are away, or have returned before the others."""
 
     @_builtins.property
     def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

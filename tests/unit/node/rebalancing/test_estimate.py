@@ -11,7 +11,7 @@ import pytest
 from cacheservice.node.cluster.configuration import Estimate
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Set
-from cacheservice.node.rebalancing.estimate import STALL_MS, HandoffMeter, describe
+from cacheservice.node.rebalancing.estimate import STUCK_MS, HandoffMeter, describe
 from cacheservice.ring import Ring, RingMember
 from tests.unit.node.nodes import NAMES, Cluster
 
@@ -93,5 +93,5 @@ async def test_verifying_counts_for_entries_that_may_be_outdated(out_of_sync: in
         meter.verified(100, out_of_sync, 1_000)
         estimate = meter.read(now, "", is_complete=False)
     assert describe(estimate) == words
-    stalled = meter.read(now + STALL_MS, "", is_complete=False)
+    stalled = meter.read(now + STUCK_MS, "", is_complete=False)
     assert stalled == Estimate(1, estimate.done, None, "n1 makes no progress")

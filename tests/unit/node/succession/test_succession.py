@@ -415,11 +415,11 @@ def test_an_old_vote_shows_an_old_disk_only_if_a_later_one_was_saved(is_vote_sav
     assert nodes.elect("abcde").placements[DURABLE].in_sync("ab") == ([] if is_vote_saved else ["b"])
 
 
-@pytest.mark.parametrize(("digest", "is_reserved"), [(7, True), (0, True), (8, False)])
-def test_no_place_is_reserved_while_nodes_are_known_to_retain_different_keys(
-    digest: int, is_reserved: bool
+@pytest.mark.parametrize(("digest", "is_delayed"), [(7, True), (0, True), (8, False)])
+def test_no_place_is_delayed_while_nodes_are_known_to_retain_different_keys(
+    digest: int, is_delayed: bool
 ) -> None:
     nodes = Nodes("abcd")
     nodes.update("abc", retention_digest=7)
     nodes.update("d", retention_digest=digest, ring_member=None, is_leaving=True, restart_ms=1_000)
-    assert nodes.elect("abcd").delays_rebalancing == is_reserved
+    assert nodes.elect("abcd").delays_rebalancing == is_delayed
