@@ -82,6 +82,8 @@ class GossipState:
             if self.view.has_room_for(update):
                 self._apply(update, None, source, now, accusers, disseminate=disseminate)
         elif update.supersedes(known):
+            if _is_about_predecessor(update, known, source):
+                return
             if update.state is State.DEAD and known.is_reachable:
                 self._suspect_reported_dead(update, known, source, now)
             else:
@@ -132,12 +134,7 @@ class GossipState:
             self._disseminate(suspect)
 
     def _suspect_reported_dead(self, update: Member, known: Member, source: str, now: int) -> None:
-        """Treats another node's report of a death as a suspicion, so that the member can still refute it.
-
-        The death of an earlier process says nothing about the known one, which is about to take over its id.
-        """
-        if update.epoch < known.epoch:
-            return
+        """Treats another node's report of a death as a suspicion, so that the member can still refute it."""
         suspect = update.with_state(State.SUSPECT)
         if suspect.supersedes(known):
             self._apply(suspect, known, source, now)
@@ -238,6 +235,16 @@ class GossipState:
         self.rumours.add(Rumour(local), urgent=True)
         if self.rival is not None and not self.rival.supersedes(local):
             self.rival = None
+
+
+def _is_about_predecessor(update: Member, known: Member, source: str) -> bool:
+    """Whether the update is about an earlier process, and is no reason to turn away from the known one.
+
+    The known process gets the update too, and then takes the id over or exits. Until then, it keeps its keys
+    unless the earlier one speaks for itself: a node that has been away spreads records of ended processes.
+    """
+    is_hearsay = source != update.node_id and known.phase is not Phase.JOINING
+    return update.epoch < known.epoch and known.is_reachable and (update.state is State.DEAD or is_hearsay)
 
 
 def _differs(known: Member, update: Member) -> bool:

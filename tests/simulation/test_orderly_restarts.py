@@ -172,6 +172,28 @@ def test_a_node_wakes_while_the_others_are_busy_with_their_snapshots(nodes: int,
     on_site(story, nodes)
 
 
+@pytest.mark.parametrize("nodes", [3, 4])
+@pytest.mark.parametrize("seed", [1, 2, *in_simulation(range(3, 10))])
+def test_a_node_that_wakes_after_the_restart_of_all_others_does_not_part_them(nodes: int, seed: int) -> None:
+    """It spreads the records of their former processes, of which the new ones have never heard."""
+
+    async def story(site: Site) -> None:
+        await prepare(site)
+        *stopping, paused = sorted(site.world.nodes)
+        async with standing_still(site, paused):
+            await change(site, "a", "n1")
+            await stop(site, stopping)
+            await start(site, stopping)
+            await site.until(lambda: all(site.node(each).is_balanced for each in stopping), 90)
+            await change(site, "b", "n1")
+        for _ in range(1_000):
+            await asyncio.sleep(0.01)
+            assert all(site.node(each).ownership.configuration.members >= {*stopping} for each in stopping)
+        await check_exact(site)
+
+    on_site(story, nodes, seed)
+
+
 def test_a_minority_stays_one_until_the_node_that_stopped_last_is_back() -> None:
     async def story(site: Site) -> None:
         await miss_a_round(site, ["n1", "n2"], in_turn=True)
@@ -364,14 +386,11 @@ def test_nothing_is_undone_whenever_a_node_wakes_during_the_restart_of_the_other
         asyncio.get_running_loop().call_later(random.uniform(0, 45), pause.cancel)
         await stop(site, stopping, in_turn=random.random() < 0.5, seconds=random.choice((20, 60)))
         await asyncio.sleep(random.uniform(1, 30))
-        if is_awake := pause.done():
+        if pause.done():
             await asyncio.sleep(3)
             await change(site, "b", paused)
         await start(site, random.sample(stopping, len(stopping)), random.choice((0, 1, 5)))
-        # A node that wakes later spreads the addresses of the former processes, which can part the new ones.
-        may_miss = [] if is_awake or len(stopping) == 1 else [key for key in site.allowed if key not in CARTS]
         await asyncio.wait((pause,))
-        await check(site, may_miss)
-        assert not site.configuration.flushes
+        await check_exact(site)
 
     on_site(story, 2 + seed % 3, seed)

@@ -325,6 +325,17 @@ def test_the_death_of_its_predecessor_does_not_displace_a_process() -> None:
     assert running in harness.core.members
 
 
+@pytest.mark.parametrize("state", State)
+def test_an_earlier_process_displaces_one_in_the_ring_only_by_speaking_for_itself(state: State) -> None:
+    harness = Harness("b")
+    running = Member("a", "a:2", epoch=9, candidate_since=9)
+    harness.hear("b", None, running)
+    harness.hear("b", None, Member("a", "a:1", state, epoch=1))
+    assert harness.core.get("a") == running
+    harness.hear("a")
+    assert harness.core.get("a") == Member("a", "a:1", epoch=1)
+
+
 def test_a_member_that_is_leaving_and_falls_silent_has_left() -> None:
     harness = Harness("a", "b", "c")
     harness.silent = {"a"}
@@ -343,8 +354,10 @@ def test_news_in_any_order_leaves_the_same_latest_word(news: list[Member], rando
     for _ in range(3):
         random.shuffle(own_words)
         harness = Harness("b")
-        for item in [*own_words, *own_words]:
+        for item in own_words:
             harness.hear("b", None, item)
+        for item in own_words:
+            harness.core.handle(Received("test", item, "me", Message(None, (), 0)), harness.now)
         views.add(harness.core.get("x"))
     assert len(views) == 1
 
