@@ -194,6 +194,23 @@ def test_a_node_that_wakes_after_the_restart_of_all_others_does_not_part_them(no
     on_site(story, nodes, seed)
 
 
+def test_a_node_that_wakes_while_the_last_member_stops_keeps_its_entries() -> None:
+    """It has the only up-to-date copies of the keys that it shares with the node that has stepped aside."""
+
+    async def story(site: Site) -> None:
+        await prepare(site)
+        await stop(site, ["n1"])
+        await change(site, "a", "n3")
+        async with standing_still(site, "n2"):
+            stopped = asyncio.create_task(stop(site, ["n3"]))
+            await site.until(lambda: site.node("n3").ownership.configuration.is_moving)
+        await stopped
+        await start(site, ["n1", "n3"])
+        await check_exact(site)
+
+    on_site(story)
+
+
 def test_a_minority_stays_one_until_the_node_that_stopped_last_is_back() -> None:
     async def story(site: Site) -> None:
         await miss_a_round(site, ["n1", "n2"], in_turn=True)
