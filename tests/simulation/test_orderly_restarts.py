@@ -119,6 +119,25 @@ def test_one_of_two_nodes_restarts_while_the_other_wakes(drain_seconds: float) -
     on_site(story, 2)
 
 
+@pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")])
+@pytest.mark.parametrize("restarts_alone", [False, True])
+def test_both_of_two_nodes_serve_alone_and_stop(order: Sequence[str], restarts_alone: bool) -> None:
+    """Whichever side wins must know from its saved list that it has not deleted the other's new keys."""
+
+    async def story(site: Site) -> None:
+        await miss_a_round(site, ["n1"])
+        await site.write(keys_of("job:new:a")[::2], deletes=True)
+        await site.until(lambda: site.node("n2").is_balanced, 60)
+        await stop(site, ["n2"])
+        if restarts_alone:
+            await start(site, ["n2"])
+            await site.until(lambda: site.node("n2").ownership.joined, 60)
+        await start(site, [each for each in order if each not in site.world.nodes])
+        await check_exact(site)
+
+    on_site(story, 2)
+
+
 @pytest.mark.parametrize("in_turn", [False, True])
 @pytest.mark.parametrize(
     ("order", "pause"), [(("n1", "n2"), 0), (("n1", "n2"), 20), (("n2", "n1"), 20), (("n1", "n2"), 40)]

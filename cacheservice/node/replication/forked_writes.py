@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.batches.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.namespaces import Guarantee, Namespaces
@@ -66,6 +67,8 @@ class ForkedWrites:
         self._first_layout: Layout | None = None
         """The layout of the first term without a majority; None if this node may have missed writes."""
         self._budget = budgets.add_held("writes without a majority", MAX_FORKED_BYTES)
+        self._is_restored = False
+        """Whether the list is that of the last process, and this one has not been a member yet."""
         self._shard = shard
         self._namespaces = namespaces
         self._clock = clock
@@ -76,21 +79,24 @@ class ForkedWrites:
         self.is_listing = current.listed_since > 0
         if current.listed_since == current.first_version:
             self._first_layout = Layout(current, Guarantee.VOLATILE)
+        elif self._is_restored and _continues_alone(served, current):
+            self._first_layout = Layout(served, Guarantee.VOLATILE)
         elif has_rejoined or not current.keeps_members_of(served):
             self._first_layout = None
+        self._is_restored = False
         if not (self.is_listing or self._ownership.is_minority):
             self.take()
 
     def take(self) -> dict[str, ForkedWrite]:
         """Returns the list, and begins an empty one."""
         keys, self.keys = self.keys, {}
-        self.has_gap, self._first_layout = False, None
+        self.has_gap, self._first_layout, self._is_restored = False, None, False
         self._budget.resize(0)
         return keys
 
     def restore(self, saved: SavedWrites, shift: int) -> None:
         """Continues the list of the last process. `shift` converts its times to this one's."""
-        self.has_gap = saved.has_gap
+        self.has_gap, self._is_restored = saved.has_gap, True
         groups: dict[int, list[str]] = {}
         for key, data in unpack_rows(saved.rows):
             base, began_at, is_replaced, replaced_at, group = _ROW.unpack(data)
@@ -191,6 +197,13 @@ class ForkedWrites:
             self._budget.charge(UNRESTRICTED, size)
             listed = self.keys[key] = ForkedWrite(self._shard.stored_version(key), self._clock.now_ms())
         return listed
+
+
+def _continues_alone(saved: Configuration, current: Configuration) -> bool:
+    """Whether the one member of `saved` has seen all writes of its side since the last majority."""
+    forks = saved.volatile.forks
+    is_only_fork = saved.listed_since == current.listed_since == forks[-1]
+    return len(saved.members) == 1 and is_only_fork and current.volatile.forks == forks
 
 
 def saved_writes(keys: dict[str, ForkedWrite], *, has_gap: bool) -> SavedWrites:
