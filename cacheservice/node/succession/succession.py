@@ -721,7 +721,7 @@ class _Succession:
         if restarted is None:
             return node_id in records
         is_expected = self._is_cold or not self._last.records[node_id].process
-        # A node that was expected to restart may only have stood still.
+        # A node that was expected to restart may only have been paused.
         majority_term = self._last.volatile.majority_term
         was_member = 0 < restarted.vote.accepted.joined(node_id, restarted.process) <= majority_term
         return is_expected and restarted.disk == disk and (restarted.restored > 0 or was_member)
