@@ -139,6 +139,39 @@ def test_both_of_two_nodes_serve_alone_and_stop(order: Sequence[str], restarts_a
     on_site(story, 2)
 
 
+@pytest.mark.parametrize("has_lost_a_node", [False, True])
+def test_writes_that_wait_for_a_paused_node_undo_no_later_ones(has_lost_a_node: bool) -> None:
+    """If the node stored them when it wakes, they would seem later than what the other did meanwhile.
+
+    A real node dates them by their arrival. Here they keep their times, so the other's clock is set ahead.
+    After the loss of a node, the merge would keep such a value. Otherwise it would remove the key.
+    """
+
+    async def story(site: Site) -> None:
+        await prepare(site)
+        if has_lost_a_node:
+            site.crash("n3")
+            await site.until(lambda: site.configuration.records.keys() == {"n1", "n2"})
+            await site.until(lambda: site.node("n2").is_balanced)
+        await asyncio.sleep(5)
+        holders = site.node("n1").ownership.holders
+        keys = [key for key in keys_of("job:done:a") + keys_of("job:new:a") if holders(key).primary == "n1"]
+        pause = asyncio.create_task(site.world.stand_still(site.world.nodes["n2"], 9_999))
+        await asyncio.sleep(0.01)
+        await site.write(keys, via="n1")
+        await site.write(keys[::3], via="n1")
+        await site.write(keys[1::3], deletes=True, via="n1")
+        assert all(len(site.allowed[key]) == 1 for key in keys)
+        await stop(site, ["n1"], seconds=2)
+        pause.cancel()
+        await site.until(lambda: site.node("n2").ownership.configuration.members == {"n2"})
+        site.world.clock_steps_ms["n1"] = 3_000
+        await start(site, ["n1"])
+        await check_exact(site)
+
+    on_site(story, 2 + has_lost_a_node)
+
+
 @pytest.mark.parametrize("in_turn", [False, True])
 @pytest.mark.parametrize(
     ("order", "pause"), [(("n1", "n2"), 0), (("n1", "n2"), 20), (("n2", "n1"), 20), (("n1", "n2"), 40)]
@@ -438,6 +471,23 @@ def test_a_side_that_cannot_lose_keeps_its_writes_and_flushes_older_entries(reas
         await check(site, may_miss=[key for key in site.allowed if ":b:" not in key and key not in CARTS])
 
     on_site(story)
+
+
+@pytest.mark.parametrize(("nodes", "stopping"), [(3, ["n3"]), (3, ["n2", "n3"]), (5, ["n4", "n5"])])
+def test_stops_that_run_out_of_time_lose_only_default_entries_that_no_other_node_has(
+    nodes: int, stopping: Sequence[str]
+) -> None:
+    async def story(site: Site) -> None:
+        await prepare(site)
+        site.world.stated_entries, site.world.restart_ms = ENTRIES, 0
+        ring = site.host.node.ring
+        await stop(site, stopping, seconds=3)
+        await change(site, "a", "n1")
+        await start(site, stopping)
+        only_theirs = [key for key in site.allowed if {*ring.owners(key, 2)} <= {*stopping}]
+        await check(site, may_miss=[key for key in only_theirs if key not in CARTS])
+
+    on_site(story, nodes)
 
 
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 10))])

@@ -274,6 +274,15 @@ class Agreement:
             raise NotReady("the cluster's configuration has changed")
         if self.has_retired or self._peers.are_all_stopping():
             raise NotReady("all nodes are stopping")  # This node's final snapshot may have begun.
+        if not self._ownership.is_serving() and self._has_stalled_past_lease():
+            # Entries are dated by their arrival. These may have waited for all of the stall, and in a merge
+            # they would seem later than the writes that the sender has made without this node.
+            raise NotReady("this node was paused, and its term is not confirmed yet")
+
+    def _has_stalled_past_lease(self) -> bool:
+        """Whether the read lease has ended in a stall, and no term was confirmed or promised since."""
+        ownership = self._ownership
+        return ownership.resumed_at > max(0, self.promised_at) and not ownership.has_read_lease()
 
     async def handle(self, sender: str, message: Message) -> Status:
         """Responds to a message. The status shows whether this node has promised or accepted."""
