@@ -10,11 +10,10 @@ from dataclasses import replace
 import pytest
 
 from cacheservice.errors import CacheServiceError, NoOwnerReachable
-from cacheservice.node.cluster.absences import OVERDUE_MS
-from cacheservice.node.namespaces import Guarantee, NamespacePolicy
+from cacheservice.node.namespaces import NamespacePolicy
 from cacheservice.node.operations import Get, Increment, Set
 from cacheservice.node.tombstones.tombstones import RangeKind
-from tests.simulation.absences import ENTRIES, ITEMS, NAMESPACES, RETAINED, Site, on_site
+from tests.simulation.absences import ITEMS, NAMESPACES, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.restarts import TIMEOUT_MS, read
 from tests.simulation.scenarios import call, isolate
@@ -262,54 +261,6 @@ def test_a_node_that_wakes_while_the_last_member_stops_keeps_its_entries() -> No
         await check_exact(site)
 
     on_site(story)
-
-
-async def leave_only_copies_on_n2(site: Site, maintenance: str) -> None:
-    """Begins some maintenance, during which n2 of four nodes has the only up-to-date copies of some keys."""
-    await prepare(site)
-    site.world.stated_entries = ENTRIES
-    if maintenance == "scaling up":
-        await stop(site, ["n1", "n3", "n4"])
-    else:
-        await stop(site, ["n1"])
-    await change(site, "a", "n2")
-    if maintenance != "restart":
-        site.world.virtual_nodes += 4
-        await start(site, ["n1"])
-        await site.until(lambda: site.node("n1").ownership.joined)
-    await asyncio.sleep(1)
-
-
-@pytest.mark.parametrize("maintenance", ["restart", "new setting", "scaling up"])
-def test_a_node_with_the_only_copies_is_awaited_although_gossip_declares_it_dead(maintenance: str) -> None:
-    async def story(site: Site) -> None:
-        await leave_only_copies_on_n2(site, maintenance)
-        async with standing_still(site, "n2"):
-            await site.write(ITEMS[::3] + keys_of("job:done:b"), deletes=True)
-            await site.until(lambda: "n2" in site.host.node.peers.view.dead)
-            await asyncio.sleep(1)
-            if maintenance == "restart":  # That ends the rebalancing delay, by which n1 would bring entries.
-                await stop(site, ["n3", "n4"])
-            await start(site, sorted({"n1", "n3", "n4"} - site.world.nodes.keys()))
-            await asyncio.sleep(5)
-        await check_exact(site)
-
-    on_site(story, 4)
-
-
-@pytest.mark.parametrize("maintenance", ["restart", "new setting", "scaling up"])
-def test_default_keys_wait_no_longer_than_promised_for_the_only_copies(maintenance: str) -> None:
-    async def story(site: Site) -> None:
-        await leave_only_copies_on_n2(site, maintenance)
-        async with standing_still(site, "n2"):
-            await asyncio.sleep(OVERDUE_MS / 1_000 - 1)  # With the pause so far, a second for the exclusion.
-            assert not site.configuration.refuses_keys(Guarantee.VOLATILE)
-            await site.write(ITEMS[::3], deletes=True)
-            assert all(site.allowed[key] == {None} for key in ITEMS[::3])
-        await start(site, sorted({"n1", "n3", "n4"} - site.world.nodes.keys()))
-        await check(site, may_miss=[key for key in site.allowed if key not in CARTS])
-
-    on_site(story, 4)
 
 
 def test_a_minority_stays_one_until_the_node_that_stopped_last_is_back() -> None:

@@ -184,7 +184,7 @@ class Agreement:
             or not current.members.isdisjoint(self.lateness.accused)
             or not current.members.isdisjoint(self._peers.view.left)
             or not self.absences.excluded_since.keys().isdisjoint(
-                self.absences.replaceable(current) | self.absences.overdue()
+                self.absences.dead() | self.absences.overdue()
             )
             or self.absences.delay_left_ms() == 0
             or may_advance(current, self._node_id, progress)

@@ -142,12 +142,11 @@ class Proposer:
         starting = {
             each for each, status in statuses.items() if not (status.ring_member or status.is_leaving)
         }
-        responses = Survey(statuses)
-        ended = responses.ended() - statuses.keys()
+        ended = Survey(statuses).ended() - statuses.keys()
         alive = self._peers.view.active.union(statuses) - closed - ended - starting
         # A firewall can feign a closed port, and a proxy the end of a lifeline, so it takes both.
         stopped = frozenset(starting | ended & (closed | self._peers.view.left))
-        dead = self._absences.replaceable(responses.latest()) - alive
+        dead = self._absences.dead() - alive
         overdue = self._absences.overdue().union(
             each
             for each, status in statuses.items()

@@ -55,17 +55,6 @@ class Absences:
     def dead(self) -> frozenset[str]:
         return self._peers.view.dead | self._peers.view.left
 
-    def replaceable(self, configuration: Configuration) -> frozenset[str]:
-        """Returns the `dead` nodes whose keys may get new owners before they are `overdue`.
-
-        Gossip cannot tell a pause from a death. So a node that is only silent is still waited for if it has
-        the only up-to-date copies of some default keys, which it would have to drop when it wakes.
-        """
-        silent = {each for each in self._peers.view.dead if not self._peers.unreachable.get(each)}
-        if silent and configuration.term:
-            return self.dead() - (silent & configuration.awaited_holders[Guarantee.VOLATILE])
-        return self.dead()
-
     def overdue(self) -> frozenset[str]:
         """Returns the excluded nodes that are no longer waited for."""
         current, now = self._ownership.configuration, self._clock.now_ms()

@@ -88,7 +88,7 @@ class Survey:
     alive: frozenset[str] = frozenset()
     """Nodes that may be serving clients: gossip has them as alive, and their ports are not closed."""
     dead: frozenset[str] = frozenset()
-    """Nodes that have died or left according to gossip, and are `Absences.replaceable`."""
+    """Nodes that have died or left, according to gossip."""
     overdue: frozenset[str] = frozenset()
     """Nodes that have been excluded for too long to wait for them, or that stop with a failing disk."""
     forgotten: frozenset[str] = frozenset()
