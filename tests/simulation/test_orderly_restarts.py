@@ -13,7 +13,7 @@ from cacheservice.errors import CacheServiceError, NoOwnerReachable
 from cacheservice.node.namespaces import NamespacePolicy
 from cacheservice.node.operations import Get, Increment, Set
 from cacheservice.node.tombstones.tombstones import RangeKind
-from tests.simulation.absences import ITEMS, NAMESPACES, RETAINED, Site, on_site
+from tests.simulation.absences import ENTRIES, ITEMS, NAMESPACES, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.restarts import TIMEOUT_MS, read
 from tests.simulation.scenarios import call, isolate
