@@ -1,6 +1,7 @@
 """How values are spelled in the templates of keys and tags, and how those are escaped and shortened.
 
-`cached`, the adapters and `cacheservice follow` must arrive at the same names, so they all use `spell`.
+`cached`, the adapters and `cacheservice follow` must arrive at the same names, so they all use `spell`. Other
+languages follow clients/conformance/vectors/keys.json.
 """
 
 from __future__ import annotations
@@ -174,6 +175,8 @@ class KeyLayout:
 
     literals: tuple[str, ...]
     escaped: re.Pattern[str]
+    separators: str
+    """The characters that end fields, and so occur in none."""
 
     @classmethod
     def of(cls, texts: Iterable[str]) -> KeyLayout:
@@ -185,7 +188,7 @@ class KeyLayout:
                 literals[position] += _SEPARATOR
             ends.add(end or _SEPARATOR)
         escaped = re.compile(f"[{re.escape(''.join(sorted(ends)))}\ud800-\udfff]")
-        return cls(tuple(literals), escaped)
+        return cls(tuple(literals), escaped, "".join(sorted(ends - {"%"})))
 
     def join(self, fields: Iterable[str]) -> str:
         key = self.literals[0]
@@ -226,6 +229,12 @@ def shorten(text: str, max_bytes: int = MAX_SPELLED_BYTES) -> str:
     if len(data) <= longest:
         return text
     return f"{data[:longest].decode(errors='ignore')}#{sha256(data).hexdigest()}"
+
+
+def bounded_tag(tag: str) -> str:
+    """Returns a tag that nodes accept, by a rule that every language can follow."""
+    tag = tag.replace("\0", "%00")
+    return tag if len(tag.encode()) <= MAX_TAG_BYTES else shorten(tag, MAX_TAG_BYTES)
 
 
 def shorten_tag(tag: str) -> str:

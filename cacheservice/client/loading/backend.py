@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum, auto
+from math import inf
 from typing import Any, NamedTuple, Protocol
 
 from cacheservice.client.batching.batch import (
@@ -38,8 +39,11 @@ class LoadHost(Protocol):
     holds_thread: bool
     """Whether a caller that waits blocks its thread."""
 
-    def read_leased(self, key: str) -> Awaitable[LeasedRead]:
-        """Reads a key, and takes its lease if its value has to be loaded."""
+    def read_leased(self, key: str, patience: float = inf) -> Awaitable[LeasedRead]:
+        """Reads a key, and takes its lease if its value has to be loaded.
+
+        Raises TimeoutError after `patience` seconds, if that is less than the client's timeout.
+        """
 
     def read_many_leased(
         self, keys: list[str], exempt: frozenset[str] | None
@@ -94,8 +98,8 @@ class ValueBackend:
     def __init__(self, host: LoadHost) -> None:
         self.host = host
 
-    def read(self, key: str) -> Awaitable[LeasedRead]:
-        return self.host.read_leased(key)
+    def read(self, key: str, patience: float) -> Awaitable[LeasedRead]:
+        return self.host.read_leased(key, patience)
 
     def read_many(self, keys: list[str], exempt: frozenset[str] | None) -> Awaitable[dict[str, LeasedRead]]:
         return self.host.read_many_leased(keys, exempt)

@@ -31,6 +31,8 @@ from typing import (
     get_type_hints,
 )
 
+from google.protobuf.message import Message
+
 from cacheservice.client.loading.parameters import (
     Declared,
     attribute_type,
@@ -39,6 +41,7 @@ from cacheservice.client.loading.parameters import (
     parameter_type,
     signature_of,
 )
+from cacheservice.client.message_fields import fields_on, is_scalar, spell_field
 from cacheservice.client.spelling import (
     SCALARS,
     KeyLayout,
@@ -96,6 +99,8 @@ def cached(
     `key`, `tags` and `ignore` are those of CallKeys. Raises TypeError if the results cannot be cached.
     """
     _check(function)
+    if _is_grpc_handler(function, key):
+        _refuse_grpc_handler(function)
     keys = CallKeys(function, key, tags, ignore)
     call = _through_cache(function, keys, read, remove)
     if _is_in_class(function):
@@ -250,12 +255,39 @@ def _check(function: Callable[..., Any]) -> None:
         )
 
 
+def _is_grpc_handler(function: Callable[..., Any], key: str | Callable[..., str]) -> bool:
+    """Whether it looks like one. Those with other names are recognized when they are called."""
+    parameters = signature_of(function).parameters
+    if any("ServicerContext" in str(each.annotation) for each in parameters.values()):
+        return True
+    return (
+        list(parameters) == ["self", "request", "context"]
+        and parameters["context"].annotation is inspect.Parameter.empty
+        and "{context" not in str(key)
+    )
+
+
+def _is_grpc_context(argument: object) -> bool:
+    return type(argument).__name__.endswith("Context") and hasattr(argument, "set_trailing_metadata")
+
+
+def _refuse_grpc_handler(function: Callable[..., Any]) -> NoReturn:
+    raise TypeError(
+        f"{getattr(function, '__qualname__', function)} is a gRPC handler, and a status that it sets in its"
+        " `context` would be lost, so that later callers would get OK: declare the caching in the proto file"
+        " and use cacheservice.contrib.grpc.CacheInterceptor (docs/guides/grpc-services.md), or cache a"
+        " function that the handler calls"
+    )
+
+
 def _through_cache(
     function: Callable[..., Any], keys: CallKeys, read: Read, remove: Callable[[str], Any]
 ) -> Callable[..., Any]:
     """Wraps the function, and gives the wrapper `key` and `invalidate`."""
 
     def begin(arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
+        if arguments and _is_grpc_context(arguments[-1]):
+            _refuse_grpc_handler(keys.function)
         call = keys.call(arguments, keywords)
         # dill cannot pickle a closure that has a recursive function in a cell.
         load = functools.partial(keys.function, *call.arguments, **call.keywords)
@@ -304,6 +336,8 @@ _BY_POSITION: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSI
 _BY_NAME: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 _PLAIN: Final = frozenset((int, float, bool))
+_PROTOBUF_SCALARS: Final = _PLAIN | {str, bytes}
+_DOT: Final = re.compile(r"\.(?![^\[]*\])")
 _NUMBER: Final = re.compile(r"-?([0-9]+(\.[0-9]+)?(e[+-]?[0-9]+)?|inf)|nan|True|False", re.ASCII)
 
 
@@ -479,6 +513,8 @@ class _Field:
         if value is None:
             return spell(None)
         if not self.format and self.name not in named:
+            if (text := self._protobuf_text(named, value)) is not None:
+                return text
             declared = self._attribute_type(named, value)
             if isinstance(declared, type):
                 value = self._equal_value(value, declared)
@@ -491,6 +527,20 @@ class _Field:
                 f" top of the module, or write {{{self.name}:text}}"
             )
         return text
+
+    def _protobuf_text(self, named: Mapping[str, Any], value: Any) -> str | None:
+        """Returns the text of a scalar within a protobuf message, whose proto file fixes its type."""
+        if type(value) not in _PROTOBUF_SCALARS:
+            return None
+        is_in_message = False
+        for dot in _DOT.finditer(self.name):
+            owner = Formatter().get_field(self.name[: dot.start()], (), named)[0]
+            if isinstance(owner, Message):
+                is_in_message = True
+                with suppress(ValueError):  # The path goes on into a list or a map.
+                    if is_scalar(path := fields_on(owner.DESCRIPTOR, self.name[dot.end() :])):
+                        return spell_field(owner, path)
+        return quote_if_ambiguous(spell(value)) if is_in_message else None
 
     def _attribute_type(self, named: Mapping[str, Any], value: Any) -> Declared:
         path, _, attribute = self.name.rpartition(".")

@@ -20,6 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from typing import Any, Final
 
 from cacheservice.client.batching.abandoned import AbandonedWrites, UnansweredWrite
@@ -56,6 +57,8 @@ class Call:
         self.operation: Operation | None = None
         """The operation, if it is all that `start` executes."""
         self.began = real_time()
+        self.gives_up_at: float = inf
+        """The time at which its thread cancels it, and raises TimeoutError."""
         self.trace: Trace | None = None
         self.thread = 0
         self.multiplexer: Multiplexer | None = None
@@ -253,6 +256,9 @@ class Multiplexer:
             if self.is_retired:
                 reason = "the process was forked, or the thread that held the connections has stopped"
                 raise OutcomeUnknown(f"{reason}; the call may have been executed")
+            seconds = min(CHECK_SECONDS, call.gives_up_at - real_time())
+            if seconds <= 0:
+                raise TimeoutError
             if self._leader.setdefault(_LEADER, call) is call:
                 self._lead(call)
             elif call.gate is None:
@@ -260,8 +266,8 @@ class Multiplexer:
                 gate.acquire()
                 call.gate = gate
                 self._end_poll()
-            elif not call.gate.acquire(True, CHECK_SECONDS):
-                stuck_seconds = stuck_seconds + CHECK_SECONDS if self._polled_at == polled_at else 0.0
+            elif not call.gate.acquire(True, seconds):
+                stuck_seconds = stuck_seconds + seconds if self._polled_at == polled_at else 0.0
                 polled_at = self._polled_at
                 self.is_retired |= stuck_seconds > self._timeout + _STUCK_SECONDS
 
@@ -304,9 +310,9 @@ class Multiplexer:
             while self._queue:
                 self._start(self._queue.popleft())
             self._driver.flush()
-            if call.future.is_done:
+            if call.future.is_done or self._polled_at >= call.gives_up_at:
                 break
-            self._poll(min(CHECK_SECONDS, self._driver.next_timer() - real_time()))
+            self._poll(min(CHECK_SECONDS, min(self._driver.next_timer(), call.gives_up_at) - real_time()))
         if self._sent:
             self._forget_completed()
         self._note_quiet()
