@@ -95,7 +95,7 @@ docs: $(VENV)/docs # Build the documentation site in build/site; fails on a brok
 docs-serve: $(VENV)/docs ## Show the documentation site at http://127.0.0.1:8000
 	$(MKDOCS) serve
 proto: .venv-proto/done ## Generate the Python stubs from proto/
-	.venv-proto/bin/python scripts/generate_stubs.py cacheservice
+	.venv-proto/bin/python scripts/generate_stubs.py .
 proto-go: .venv-proto/done .tools/done # Generate the stubs in clients/go from proto/
 	clients/go/generate.sh
 proto-typescript: $(VENV)/test # Generate the stubs in clients/typescript/src/generated from proto/

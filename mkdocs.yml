@@ -66,6 +66,7 @@ nav:
           - Command line: guides/command-line.md
           - guides/replacing-redis.md
       - Frameworks:
+          - gRPC services: guides/grpc-services.md
           - guides/django.md
           - guides/fastapi.md
           - SQLAlchemy: guides/sqlalchemy.md
@@ -114,6 +115,7 @@ nav:
       - Settings: reference/settings.md
       - Commands: reference/commands.md
       - Loading: reference/loading.md
+      - gRPC services: reference/grpc-services.md
       - Django backend: reference/django.md
       - Helm chart: reference/helm-chart.md
       - Redis:

@@ -1,4 +1,4 @@
-"""Generates the Python stubs of proto/ into a folder: `python generate_stubs.py cacheservice`.
+"""Generates the Python stubs below a folder, such as the repository: `python generate_stubs.py .`.
 
 Runs in an environment with the group `stubs`, which holds the oldest protobuf that the project supports:
 generated code refuses a runtime older than itself.
@@ -37,7 +37,17 @@ def generate(target: Path) -> None:
         if protoc.main(arguments):
             raise SystemExit("protoc failed")
         shutil.copytree(Path(scratch) / "cacheservice", target, dirs_exist_ok=True)
+        # So that users of the wheel can import it in their own proto files.
+        shutil.copy(PROTO / "cacheservice/v1/options.proto", target / "v1")
         (target / "v1/comments.binpb").write_bytes(comments_in(Path(scratch, "descriptors").read_bytes()))
+
+
+def generate_conformance(root: Path) -> None:
+    """Generates the messages of clients/conformance/responses at the same path below `root`."""
+    sources = sorted(str(path) for path in (PROTO.parent / "clients/conformance/responses").glob("*.proto"))
+    includes = [f"--proto_path={each}" for each in (PROTO, PROTO.parent, files("grpc_tools") / "_proto")]
+    if protoc.main(["protoc", *includes, f"--python_out={root}", f"--pyi_out={root}", *sources]):
+        raise SystemExit("protoc failed")
 
 
 def comments_in(descriptors: bytes) -> bytes:
@@ -50,4 +60,6 @@ def comments_in(descriptors: bytes) -> bytes:
 
 
 if __name__ == "__main__":
-    generate(Path(sys.argv[1]))
+    root = Path(sys.argv[1])
+    generate(root / "cacheservice")
+    generate_conformance(root)

@@ -16,11 +16,13 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, assert_never, get_args
+from uuid import uuid4
 
 from cacheservice import SyncClient
 from cacheservice.client.cluster.placement import is_among
 from cacheservice.client.commands import delete_unstored, parts
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
+from cacheservice.client.spelling import shorten
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.contrib.key_patterns import MAX_PATTERNS, key_pattern
 from cacheservice.contrib.retention import Retention
@@ -30,10 +32,11 @@ from cacheservice.errors import (
     PermissionDenied,
     format_key,
 )
-from cacheservice.limits import MAX_INVALIDATED_TAGS
+from cacheservice.limits import MAX_INVALIDATED_TAGS, MAX_KEY_BYTES
 from cacheservice.util import exits, uwsgi
 from cacheservice.util.greenlets import is_patched
 from cacheservice.util.threads import try_start_thread
+from cacheservice.v1.cluster_pb2 import KeySet
 
 Kind = Literal["prefix", "pattern", "tag", "key"]
 
@@ -60,7 +63,12 @@ class FailedWrites:
     child inherits them, since its parent may exit. uWSGI's master leaves them to its workers.
     """
 
-    def __init__(self, client: SyncClient, circuit: CircuitBreaker, retention: Retention) -> None:
+    def __init__(
+        self, client: SyncClient, circuit: CircuitBreaker, retention: Retention | None = None
+    ) -> None:
+        """Without `retention`, all entries that are named can be loaded again."""
+        self.dropped = 0
+        """The number of names that were given up."""
         self._client, self._circuit, self._retention = client, circuit, retention
         self._pending: dict[Kind, dict[str, _Failure]] = {kind: {} for kind in get_args(Kind)}
         self._bytes = 0
@@ -73,6 +81,9 @@ class FailedWrites:
 
     def __bool__(self) -> bool:
         return any(self._pending.values())
+
+    def __len__(self) -> int:
+        return sum(map(len, self._pending.values()))
 
     def add(self, kind: Kind, names: Iterable[str], scope: str) -> None:
         """Remembers what to remove. Beyond MAX_BYTES or MAX_PATTERNS, logs an error instead."""
@@ -216,7 +227,7 @@ class FailedWrites:
         """Returns the result or the error for each name."""
         try:
             # When the write failed, no node may have said yet which keys are retained.
-            retained = self._retention.ask()
+            retained = KeySet() if self._retention is None else self._retention.ask()
             names = [name for name, failure in due.items() if not is_among(failure.scope, retained)]
             results = self._delete(kind, names) if names else {}
         except CacheServiceError as error:
@@ -244,6 +255,7 @@ class FailedWrites:
         return results
 
     def _report(self, scope: str, reason: object) -> None:
+        self.dropped += 1
         if scope not in self._reported:
             self._reported.add(scope)
             _log.error(
@@ -252,6 +264,14 @@ class FailedWrites:
                 reason,
                 shlex.quote(scope),
             )
+
+
+def throwaway_key(key: str) -> str:
+    """Returns a key for a load whose value nobody may share, but that needs a permit.
+
+    It begins like `key`, so it has the same origin and is within the same rights.
+    """
+    return shorten(f"{key}#{uuid4().hex}", MAX_KEY_BYTES)
 
 
 def _size(name: str) -> int:

@@ -17,6 +17,7 @@ from cacheservice.origin import Origin, share_of
 from cacheservice.ring import position_of
 from cacheservice.v1 import cluster_pb2 as pb
 from clients.conformance.adapter import COMPRESS_ABOVE
+from clients.conformance.responses.vectors import key_vectors, response_vectors
 
 Steps = list[tuple[float, str, int, int]]
 
@@ -176,6 +177,8 @@ def files() -> dict[Path, str]:
         FOLDER / "ring.json": text(ring_vectors()),
         FOLDER / "values.json": text(value_vectors()),
         FOLDER / "origin.json": text(origin_vectors()),
+        FOLDER / "keys.json": text(key_vectors()),
+        FOLDER / "responses.json": text(response_vectors()),
     }
 
 

@@ -6,4 +6,4 @@ out=module=cacheservice:${1:-$root/clients/go}
 PATH=$root/.tools:$PATH "$root/.venv-proto/bin/python" -m grpc_tools.protoc -I "$root/proto" \
   --go_out="$out" --go-grpc_out="$out" \
   cacheservice/v1/cache.proto cacheservice/v1/cluster.proto cacheservice/v1/collections.proto cacheservice/v1/topics.proto \
-  cacheservice/v1/explain.proto cacheservice/driver/v1/driver.proto
+  cacheservice/v1/explain.proto cacheservice/v1/options.proto cacheservice/driver/v1/driver.proto

@@ -23,8 +23,12 @@ def test_the_stubs_are_fresh(tmp_path: Path) -> None:
     subprocess.run([GENERATOR, ROOT / "scripts" / "generate_stubs.py", tmp_path], check=True)
     generated = {path.relative_to(tmp_path): path.read_bytes() for path in tmp_path.rglob("*.*")}
     committed = {
-        path.relative_to(STUBS): path.read_bytes()
-        for path in [*STUBS.glob("**/v1/*_pb2*"), STUBS / "v1/comments.binpb"]
+        path.relative_to(ROOT): path.read_bytes()
+        for path in [
+            *STUBS.glob("**/v1/*_pb2*.py*"),
+            *(STUBS / "v1" / name for name in ("comments.binpb", "options.proto")),
+            *ROOT.glob("clients/conformance/responses/*_pb2.py*"),
+        ]
     }
     assert generated.keys() == committed.keys()
     stale = [name for name in generated if generated[name] != committed[name]]

@@ -65,7 +65,10 @@ def test_numbers_are_dense() -> None:
 
 def test_the_public_package_is_small_stands_alone_and_counts_seconds() -> None:
     for file in PUBLIC_FILES:
-        assert {each.package for each in file.dependencies} <= {"cacheservice.v1", "google.rpc"}
+        if file.name.endswith("/options.proto"):  # Users' own proto files import it.
+            assert [each.name for each in file.dependencies] == ["google/protobuf/descriptor.proto"]
+        else:
+            assert {each.package for each in file.dependencies} <= {"cacheservice.v1", "google.rpc"}
         assert not re.findall(r"\w+_ms = ", (PROTO / file.name).read_text())
     cache = PUBLIC["GetRequest"].file
     assert [each.package for each in cache.dependencies] == ["google.rpc"]

@@ -15,6 +15,7 @@ from cacheservice.client.spelling import (
     FORMATS,
     KeyLayout,
     bounded,
+    bounded_tag,
     quote_if_ambiguous,
     shorten,
     shorten_tag,
@@ -89,7 +90,7 @@ class Template:
             name += text + literal
             arguments.append(text if row[field.column] is None else quote_if_ambiguous(text))
         if self.is_tag:
-            names = {name, shorten_tag(name)}
+            names = {name, shorten_tag(name), bounded_tag(name)}
         else:
             cached = bounded(self._layout.join(arguments))
             names = {name, cached, bounded(name), shorten(name), to_text(name.encode())}

@@ -1,0 +1,252 @@
+"""Decides what a call of a method with a policy ends with, for both kinds of server.
+
+Like the client's loading, which has all rules about who loads and who waits, this is written as coroutines.
+In a threaded server they block instead of suspending.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+import grpc
+from google.protobuf.message_factory import GetMessageClass
+from google.rpc import error_details_pb2, status_pb2
+
+from cacheservice import Client, ProtobufCodec
+from cacheservice.client.loading.circuit_breaker import CircuitBreaker
+from cacheservice.client.loading.read_through import ReadThrough, load_options
+from cacheservice.client.values.values import Values
+from cacheservice.contrib.failed_writes import FailedWrites, throwaway_key
+from cacheservice.contrib.grpc import metrics
+from cacheservice.contrib.grpc.handlers import (
+    AsyncContext,
+    BlockingContext,
+    HandlerStatus,
+    Reply,
+    time_left,
+)
+from cacheservice.contrib.grpc.policies import CachedMethod, InvalidatingMethod, Invalidation
+from cacheservice.contrib.refusals import retry_after
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, LoadFailed
+from cacheservice.keys import namespace_of
+
+HEADER: Final = "cache-status"
+STATUSES: Final = {
+    "hit": "cacheservice; hit",
+    "miss": "cacheservice; fwd=miss",
+    "stale": "cacheservice; fwd=stale",
+    "bypass": "cacheservice; fwd=bypass",
+    "refused": "cacheservice; detail=refused",
+}
+"""The value of HEADER for each outcome, in the manner of RFC 9211."""
+MIN_INVALIDATION_SECONDS: Final = 0.1
+"""For how long a response waits for its invalidation, however close the call's deadline is."""
+
+_STRANGERS: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
+_ANY_NAMESPACE: Final = "NAMESPACE:"
+
+_log = logging.getLogger(__name__)
+
+
+class _CallerLeft(BaseException):
+    """Gives a load up without a value or a failure, so that a waiting caller is next."""
+
+
+class Reads:
+    """Answers the calls of one cached method."""
+
+    def __init__(self, path: str, method: CachedMethod, values: Values[Any], pending: FailedWrites) -> None:
+        self._method, self._pending = method, pending
+        self._response = GetMessageClass(method.descriptor.output_type)
+        self._values = values.with_codec(ProtobufCodec(self._response))
+        policy = method.policy
+        self._options = load_options(
+            policy.ttl_seconds or None,
+            policy.stale_seconds,
+            policy.stale_if_error_seconds,
+            policy.not_found_ttl_seconds,
+            (),
+        )
+        self._counts = metrics.counts_of(metrics.CALLS, path, STATUSES)
+        self._warned_at = -inf
+
+    async def answer(
+        self, loading: ReadThrough, run: Run, request: Any, context: Any
+    ) -> tuple[Reply, tuple[str, str]]:
+        """Returns what the call ends with, and the header that says where that is from."""
+        key = self._method.key(request, context.invocation_metadata)
+        found = None if key is None else await self._through_cache(loading, run, key, request, context)
+        reply, outcome = found or (await run.execute(), "bypass")
+        if not reply.has_status and (seconds := retry_after(reply.error)):
+            reply, outcome = _refusal(seconds), "refused"
+        self._counts[outcome].add(1)
+        return reply, (HEADER, STATUSES[outcome])
+
+    async def _through_cache(
+        self, loading: ReadThrough, run: Run, key: str, request: Any, context: Any
+    ) -> tuple[Reply, str] | None:
+        """Returns None if the cache refuses to be used."""
+        options, left = self._options, partial(time_left, context)
+        if tags := self._method.tags(request):
+            options = replace(options, tags=tags)
+        if self._pending.covers(key, tags):
+            key, options = throwaway_key(key), replace(options, cache_if=lambda _: False)
+        try:
+            response = await loading.get_one(
+                key, run.load, (self._value_of,), self._values, options, None, time_left=left
+            )
+        except _CallerLeft:
+            return run.reply or _late("the call has ended"), "miss"
+        except Exception as error:
+            if run.reply is not None:
+                return run.reply, "miss"
+            if isinstance(error, LoadFailed):
+                return _refusal(error.retry_after), "refused"
+            if isinstance(error, DeadlineExceeded):
+                return _late("another call was still loading the response"), "refused"
+            if not isinstance(error, CacheServiceError):
+                raise
+            self._warn(error)
+            return None
+        if run.reply is not None and self._is_cacheable(run.reply):
+            return run.reply, "miss"
+        outcome = "hit" if run.reply is None else "stale"
+        if response is None:
+            return Reply(code=grpc.StatusCode.NOT_FOUND, details="not found", is_aborted=True), outcome
+        return Reply(response), outcome
+
+    def _is_cacheable(self, reply: Reply) -> bool:
+        if reply.code is grpc.StatusCode.NOT_FOUND:
+            return self._options.absent_ttl_ms > 0
+        return reply.is_ok and isinstance(reply.response, self._response)
+
+    def _value_of(self, reply: Reply) -> Any:
+        """Returns or raises a handler's reply as a loader would."""
+        if self._is_cacheable(reply):
+            return reply.response if reply.is_ok else None
+        if reply.code is not None and reply.has_status:
+            raise HandlerStatus(reply.code, str(reply.details or ""))
+        raise reply.error or TypeError(f"the handler has returned no {self._response.__name__}")
+
+    def _warn(self, error: CacheServiceError) -> None:
+        if time.monotonic() >= self._warned_at + 60:
+            self._warned_at = time.monotonic()
+            _log.warning("calls of %s bypass the cache: %s", self._method.descriptor.full_name, error)
+
+
+class Run:
+    """A call's handler, which may or may not be run. This class is for those that block their thread."""
+
+    reply: Reply | None = None
+    """What the handler has ended with, once it has."""
+
+    def __init__(self, handler: Callable[..., Any], request: Any, context: Any) -> None:
+        self._handler, self._request, self._context = handler, request, context
+
+    async def execute(self) -> Reply:
+        (recorder := BlockingContext(self._context)).run(self._handler, self._request)
+        return recorder.reply
+
+    def load(self, value_of: Callable[[Reply], Any]) -> Any:
+        """Runs the handler as the loader of its response."""
+        self._check_caller()
+        (recorder := BlockingContext(self._context)).run(self._handler, self._request)
+        return self._loaded(recorder, value_of)
+
+    def _loaded(self, recorder: BlockingContext | AsyncContext, value_of: Callable[[Reply], Any]) -> Any:
+        self.reply = recorder.reply
+        if recorder.heeds_caller:
+            self._check_caller()  # The response may be incomplete, and a failure says nothing of the origin.
+        return value_of(self.reply)
+
+    def _check_caller(self) -> None:
+        if time_left(self._context) <= 0:
+            raise _CallerLeft
+
+
+class AsyncRun(Run):
+    async def execute(self) -> Reply:
+        await (recorder := AsyncContext(self._context)).run(self._handler, self._request)
+        return recorder.reply
+
+    async def load(self, value_of: Callable[[Reply], Any]) -> Any:
+        self._check_caller()
+        await (recorder := AsyncContext(self._context)).run(self._handler, self._request)
+        return self._loaded(recorder, value_of)
+
+
+def _refusal(seconds: int) -> Reply:
+    """Says nothing of the cause, which may be another caller's error."""
+    code, text = grpc.StatusCode.UNAVAILABLE, f"the response cannot be loaded now; retry in {seconds} s"
+    status = status_pb2.Status(code=code.value[0], message=text)
+    status.details.add().Pack(error_details_pb2.RetryInfo(retry_delay={"seconds": seconds}))
+    trailers = (
+        ("grpc-status-details-bin", status.SerializeToString()),
+        ("grpc-retry-pushback-ms", str(seconds * 1_000)),
+    )
+    return Reply(code=code, details=text, trailers=trailers, is_aborted=True)
+
+
+def _late(text: str) -> Reply:
+    return Reply(code=grpc.StatusCode.DEADLINE_EXCEEDED, details=text, is_aborted=True)
+
+
+class Invalidations:
+    """Removes what the calls of one invalidating method may have changed."""
+
+    def __init__(self, path: str, method: InvalidatingMethod, pending: FailedWrites) -> None:
+        self.of_request = method.invalidation
+        self._pending = pending
+        self._counts = metrics.counts_of(metrics.INVALIDATIONS, path, ("done", "deferred", "skipped"))
+
+    async def after(
+        self,
+        reply: Reply | None,
+        invalidation: Invalidation,
+        left: float,
+        circuit: CircuitBreaker,
+        call: Callable[[Callable[[Client[Any]], Any]], Awaitable[None]],
+    ) -> None:
+        """Invalidates now, or else later. `reply` is None if the handler was interrupted.
+
+        It waits for half of the seconds that the call has `left`, so that its caller still gets the reply.
+        `call` runs a function with the asyncio client.
+        """
+        if reply is not None and reply.code in _STRANGERS:
+            self._counts["skipped"].add(1)
+            return
+        seconds = max(left / 2, MIN_INVALIDATION_SECONDS) if 0 < left < 3_600 else None
+        began, is_done = time.monotonic(), False
+        try:
+            if circuit.may_call():
+                await call(partial(_remove, invalidation, seconds))
+                is_done = True
+                circuit.succeeded()
+        except CacheServiceError as error:
+            circuit.failed(began, error)
+        except TimeoutError:
+            circuit.cancelled(began)
+        finally:
+            if not is_done:
+                self.defer(invalidation)
+            self._counts["done" if is_done else "deferred"].add(1)
+
+    def defer(self, invalidation: Invalidation) -> None:
+        for key in invalidation.keys:
+            self._pending.add("key", [key], f"{namespace_of(key)}:")
+        self._pending.add("tag", invalidation.tags, _ANY_NAMESPACE)
+
+
+async def _remove(invalidation: Invalidation, seconds: float | None, cache: Client[Any]) -> None:
+    async with asyncio.timeout(seconds):
+        if invalidation.keys:
+            await cache.delete_many(invalidation.keys)
+        if invalidation.tags:
+            await cache.invalidate_tag(*invalidation.tags)

@@ -1,0 +1,1 @@
+"""The conformance tests of the interceptors that cache gRPC responses. See README.md."""
