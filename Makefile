@@ -28,7 +28,7 @@ lock = $(LOCK) $(addprefix --extra ,server $(2)) pyproject.toml --constraint bui
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-fresh test test-all core unit newest compiled models slow network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
+.PHONY: help run demo demo-grpc demo-fresh test test-all core unit newest compiled models slow network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
 # Two runs of tests with time limits must not share the cores.
 .NOTPARALLEL:
 
@@ -40,6 +40,8 @@ run: $(VENV)/run ## Start three nodes on this machine (Ctrl-C stops them; BASE_P
 	@$(BIN)/cacheservice cluster --nodes 3 --base-port $(BASE_PORT)
 demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for their status page (FORGET=1 for stale entries)
 	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT) $(if $(FORGET),--forget)
+demo-grpc: $(VENV)/test ## Cache a small gRPC service by declaring it in its proto file, and call it with grpcurl
+	@PATH="$$PATH:$(CURDIR)/.tools" $(BIN)/python clients/examples/grpc_service/demo.py
 demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
 	@$(BIN)/python -m benchmarks fresh
 test: lint arch core ## Check style and imports, and test the core and each feature's main path (a minute)

@@ -46,6 +46,8 @@ _PYTHON_PAGES = {
             "contrib.django.CacheServiceCache",
             "contrib.dogpile.CacheServiceBackend",
             "contrib.fastapi.ResponseCache",
+            "contrib.grpc.CacheInterceptor",
+            "contrib.grpc.AsyncCacheInterceptor",
         ],
     ),
     "testing": ("Test clusters", [f"testing.{name}" for name in (*testing.__all__, "fixtures")]),

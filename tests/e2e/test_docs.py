@@ -32,7 +32,7 @@ PAGES = [
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 RUN = {"python", "sh", "console"}
-LANGUAGES = RUN | {"toml", "ini", "yaml", "go", "java", "ts", "xml", "cmake", "cpp", "rust", "text"}
+LANGUAGES = RUN | {"toml", "ini", "yaml", "go", "java", "ts", "xml", "cmake", "cpp", "rust", "proto", "text"}
 BLOCKS = {page: blocks_of(page) for page in PAGES}
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 

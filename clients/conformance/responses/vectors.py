@@ -127,7 +127,8 @@ def response_vectors() -> dict[str, list[Any]]:
             ]
         ),
     ]
-    return {"stories": stories, "refused": [_refused(*each) for each in _mistakes()]}
+    refused = [{"policies": _described(policies), "mentions": words} for policies, words in refusals()]
+    return {"stories": stories, "refused": refused}
 
 
 def methods(policies: dict[str, Policy]) -> dict[str, Any]:
@@ -157,7 +158,7 @@ def _story(policies: dict[str, Policy], requests: list[Any], users: list[Headers
     return {"policies": _described(policies), "calls": calls}
 
 
-def _mistakes() -> list[tuple[dict[str, Policy], str]]:
+def refusals() -> list[tuple[dict[str, Policy], list[str]]]:
     """Returns policies that stop the start, each with what the message must mention."""
     of_name: list[tuple[Policy, str]] = [
         (CachePolicy(key="a:{*}"), "public"),
@@ -196,8 +197,5 @@ def _mistakes() -> list[tuple[dict[str, Policy], str]]:
         ({"Name": public("a:{id}", "locale"), "OtherName": public("a:{locale}", "id")}, "OtherName"),
         ({"Name": public("a:{id}{locale}"), "OtherName": public("a:{id}:{locale}")}, "OtherName"),
     ]
-    return [*(({"Name": policy}, word) for policy, word in of_name), *others]
-
-
-def _refused(policies: dict[str, Policy], word: str) -> dict[str, Any]:
-    return {"policies": _described(policies), "mentions": [f"conformance.Keys.{next(iter(policies))}", word]}
+    mistakes = [*(({"Name": policy}, word) for policy, word in of_name), *others]
+    return [(policies, [f"conformance.Keys.{next(iter(policies))}", word]) for policies, word in mistakes]

@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 from cacheservice.client.loading.decorator import CallKeys
 from cacheservice.client.spelling import MAX_SPELLED_BYTES
 from cacheservice.client.values.keys import checked_key
+from clients.conformance.responses import keys_pb2
 
 if TYPE_CHECKING:
     import uuid
@@ -178,6 +179,14 @@ def test_attributes_have_the_types_of_their_classes() -> None:
     wrong: Any = 42
     with pytest.raises(TypeError, match="declared as str"):
         key_of(template, Order(Color.RED, wrong))
+
+
+def test_the_fields_of_a_protobuf_message_have_their_types() -> None:
+    request = keys_pb2.Mixed(text="42", names={"a.b": "7"}, items=[keys_pb2.Named(id="1e5")])
+    assert key_of("k:{a.text}:{a.names[a.b]}:{a.items[0].id}:{a.word}", request) == "k:42:7:1e5:None"
+    assert key_of("k:{a.x.data}:{a.x.plan}", Point(keys_pb2.Scalars(data=b"\1", plan=2), 0)) == "k:01:2"  # type: ignore[arg-type]
+    assert key_of("k:{a.product.id}", keys_pb2.Nested()) == "k:None(product)"
+    assert key_of("k:{a.product.id}", keys_pb2.Nested(product={})) == "k:''"
 
 
 def test_a_tag_is_also_what_an_f_string_gives() -> None:
