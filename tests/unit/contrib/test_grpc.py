@@ -278,9 +278,8 @@ async def test_a_commit_in_a_thread_after_a_cancellation_is_invalidated(cache: C
         await server.start()
         try:
             await cache.set(key, b"old")
-            call: Any = channel.unary_unary("/conformance.Catalog/Update")(
-                pb.Ask(id=item).SerializeToString()
-            )
+            update: Any = channel.unary_unary("/conformance.Catalog/Update")
+            call = update(pb.Ask(id=item).SerializeToString())
             await began.wait()
             call.cancel()
             await until_removed()
