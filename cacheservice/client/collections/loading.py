@@ -24,7 +24,7 @@ class CollectionBackend(ValueBackend):
     holds a collection. A loaded value is the serialized operation that writes the whole collection.
     """
 
-    async def read(self, key: str, patience: float) -> LeasedRead:  # noqa: ARG002
+    async def read(self, key: str) -> LeasedRead:
         return (await self.read_many([key], None))[key]
 
     async def read_many(self, keys: list[str], exempt: frozenset[str] | None) -> dict[str, LeasedRead]:

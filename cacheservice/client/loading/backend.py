@@ -5,8 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum, auto
-from math import inf
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from cacheservice.client.batching.batch import (
     NO_VALUE,
@@ -26,6 +25,7 @@ from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
 
 _log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 CallPrimary = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, float], Awaitable[Any]]
 """The type of `LoadHost.call_primary`."""
 
@@ -39,11 +39,8 @@ class LoadHost(Protocol):
     holds_thread: bool
     """Whether a caller that waits blocks its thread."""
 
-    def read_leased(self, key: str, patience: float = inf) -> Awaitable[LeasedRead]:
-        """Reads a key, and takes its lease if its value has to be loaded.
-
-        Raises TimeoutError after `patience` seconds, if that is less than the client's timeout.
-        """
+    def read_leased(self, key: str) -> Awaitable[LeasedRead]:
+        """Reads a key, and takes its lease if its value has to be loaded."""
 
     def read_many_leased(
         self, keys: list[str], exempt: frozenset[str] | None
@@ -60,6 +57,12 @@ class LoadHost(Protocol):
         self, rpc: Callable[[NodeStubs, float], Awaitable[Any]], key: str, extra_seconds: float
     ) -> Awaitable[Any]:
         """Makes an idempotent unary call, preferably to the key's primary."""
+
+    def within(self, patience: float, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        """Runs `work`, which reads or executes operations. Raises TimeoutError after `patience` seconds.
+
+        That applies only if they are fewer than the client's timeout.
+        """
 
     async def wait_for(self, event: Completion, seconds: float) -> None:
         """Waits until the event is done, or the time has passed."""
@@ -98,8 +101,8 @@ class ValueBackend:
     def __init__(self, host: LoadHost) -> None:
         self.host = host
 
-    def read(self, key: str, patience: float) -> Awaitable[LeasedRead]:
-        return self.host.read_leased(key, patience)
+    def read(self, key: str) -> Awaitable[LeasedRead]:
+        return self.host.read_leased(key)
 
     def read_many(self, keys: list[str], exempt: frozenset[str] | None) -> Awaitable[dict[str, LeasedRead]]:
         return self.host.read_many_leased(keys, exempt)

@@ -267,8 +267,8 @@ def _is_grpc_handler(function: Callable[..., Any], key: str | Callable[..., str]
     )
 
 
-def _is_grpc_context(argument: object) -> bool:
-    return type(argument).__name__.endswith("Context") and hasattr(argument, "set_trailing_metadata")
+def _is_grpc_context(kind: type) -> bool:
+    return kind.__name__.endswith("Context") and hasattr(kind, "set_trailing_metadata")
 
 
 def _refuse_grpc_handler(function: Callable[..., Any]) -> NoReturn:
@@ -276,7 +276,7 @@ def _refuse_grpc_handler(function: Callable[..., Any]) -> NoReturn:
         f"{getattr(function, '__qualname__', function)} is a gRPC handler, and a status that it sets in its"
         " `context` would be lost, so that later callers would get OK: declare the caching in the proto file"
         " and use cacheservice.contrib.grpc.CacheInterceptor (docs/guides/grpc-services.md), or cache a"
-        " function that the handler calls"
+        " function that the handler calls. If it is no handler, annotate its `context`"
     )
 
 
@@ -286,8 +286,9 @@ def _through_cache(
     """Wraps the function, and gives the wrapper `key` and `invalidate`."""
 
     def begin(arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Any:
-        if arguments and _is_grpc_context(arguments[-1]):
-            _refuse_grpc_handler(keys.function)
+        for argument in (*arguments, *keywords.values()) if keywords else arguments:
+            if _is_grpc_context(type(argument)):
+                _refuse_grpc_handler(keys.function)
         call = keys.call(arguments, keywords)
         # dill cannot pickle a closure that has a recursive function in a cell.
         load = functools.partial(keys.function, *call.arguments, **call.keywords)

@@ -145,11 +145,17 @@ def _recognize(error: BaseException) -> ErrorKind | None:
     )
 
 
+def raised_grpc_code(error: object) -> Any:
+    """Returns the grpc.StatusCode of an exception such as those of grpc-interceptor, or else None."""
+    code = getattr(error, "status_code", None)
+    return code if type(code).__module__ == "grpc" else None
+
+
 def _of_grpc(error: Any, names: list[str]) -> ErrorKind | None:
     if "grpc.RpcError" in names and hasattr(error, "code"):
         code = error.code()
     else:  # Google's clients map statuses to HTTP's, under which INTERNAL would be an outage.
-        code = getattr(error, "grpc_status_code", None)
+        code = getattr(error, "grpc_status_code", None) or raised_grpc_code(error)
     if code is None:
         return None
     return OUTAGE if code.name in _GRPC_OUTAGES else OTHER if code.name in _GRPC_OTHERS else ANSWER

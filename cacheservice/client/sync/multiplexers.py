@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
-from typing import Any
+from contextvars import ContextVar
+from math import inf
+from typing import Any, Final
 
 from cacheservice.client.batching.abandoned import AbandonedWrites
 from cacheservice.client.batching.batch import Operation
@@ -16,6 +18,9 @@ from cacheservice.client.sync.nodes import BlockingNodes
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.rpc.channel import real_time
 from cacheservice.telemetry.otel import trace_of_call
+
+GIVES_UP_AT: Final[ContextVar[float]] = ContextVar("cacheservice_gives_up_at", default=inf)
+"""The `Call.gives_up_at` of the current thread's calls."""
 
 
 class Multiplexers:
@@ -66,6 +71,7 @@ class Multiplexers:
         """Returns the call's result, or raises its error."""
         if self._telemetry.is_enabled:
             call.trace = trace_of_call()
+        call.gives_up_at = GIVES_UP_AT.get()
         thread: int = threading.get_ident()
         multiplexer = self._of(thread)
         multiplexer.run(call, thread)

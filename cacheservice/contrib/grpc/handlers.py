@@ -81,6 +81,15 @@ class _Recorder:
     def set_code(self, code: grpc.StatusCode | int) -> None:
         self.reply.code = _CODES.get(code, grpc.StatusCode.UNKNOWN) if isinstance(code, int) else code
 
+    def cancel(self) -> None:
+        self.set_code(grpc.StatusCode.CANCELLED)
+        self._real_context.cancel()
+
+    def _note_direct_status(self) -> None:
+        """The handler may have got the real context from an earlier interceptor, as in a context variable."""
+        if self.reply.code is None and (code := getattr(self._real_context, "code", int)()):
+            self.set_code(code)
+
     def set_details(self, details: str) -> None:
         self.reply.details = details
 
@@ -103,6 +112,7 @@ class BlockingContext(_Recorder):
             self.reply.response = handler(request, self)
         except Exception as error:
             self.reply.error = error
+        self._note_direct_status()
 
     def details(self) -> Any:
         details = self.reply.details
@@ -133,6 +143,7 @@ class AsyncContext(_Recorder):
             self.reply.response = await handler(request, self)
         except Exception as error:
             self.reply.error = error
+        self._note_direct_status()
 
     def set_code(self, code: grpc.StatusCode | int) -> None:
         if not self.reply.is_aborted:

@@ -128,7 +128,7 @@ class _Threads:
         self.methods: dict[str, Reads | Invalidations] = {
             path: Reads(path, method, self._host.values, self.pending)
             if isinstance(method, CachedMethod)
-            else Invalidations(path, method, self.pending)
+            else Invalidations(path, method, self.pending, self._host)
             for path, method in methods_of(modules, policies).items()
         }
         metrics.QUEUES.add(self.pending)

@@ -24,6 +24,8 @@ from cacheservice.v1.options_pb2 import CachePolicy, InvalidationPolicy
 Policy: TypeAlias = CachePolicy | InvalidationPolicy
 Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
 
+MAX_DIGESTED_BYTES: Final = 64 * 1024
+"""Size of a request above which `{*}` bypasses the cache. Python may need a microsecond for each byte."""
 _HEADER: Final = re.compile(r"[0-9a-z_.-]+")
 _TIMES: Final = ("ttl_seconds", "stale_seconds", "stale_if_error_seconds", "not_found_ttl_seconds")
 _MIN_SECONDS: Final = 0.001
@@ -91,7 +93,7 @@ class CachedMethod:
         """Returns the key of a call's response, or None if the call must bypass the cache."""
         if self.template.has_digest:
             headers = _values_of(self._vary, metadata() or ()) if self._vary else {}
-            if not all(map(any, headers.values())):
+            if not all(map(any, headers.values())) or request.ByteSize() > MAX_DIGESTED_BYTES:
                 return None
             whole = digest(self.descriptor.full_name, request, self._ignored, headers.items())
             return bounded(self.template.render(request, whole))

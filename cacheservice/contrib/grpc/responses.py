@@ -21,7 +21,9 @@ from google.rpc import error_details_pb2, status_pb2
 
 from cacheservice import Client, ProtobufCodec
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
+from cacheservice.client.loading.error_kinds import raised_grpc_code
 from cacheservice.client.loading.read_through import ReadThrough, load_options
+from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.values.values import Values
 from cacheservice.contrib.failed_writes import FailedWrites, throwaway_key
 from cacheservice.contrib.grpc import metrics
@@ -48,6 +50,8 @@ STATUSES: Final = {
 """The value of HEADER for each outcome, in the manner of RFC 9211."""
 MIN_INVALIDATION_SECONDS: Final = 0.1
 """For how long a response waits for its invalidation, however close the call's deadline is."""
+LATE_COMMIT_SECONDS: Final = 5.0
+"""When an invalidation is repeated if its handler was cut short: the database may have committed since."""
 
 _STRANGERS: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 _ANY_NAMESPACE: Final = "NAMESPACE:"
@@ -201,9 +205,11 @@ def _late(text: str) -> Reply:
 class Invalidations:
     """Removes what the calls of one invalidating method may have changed."""
 
-    def __init__(self, path: str, method: InvalidatingMethod, pending: FailedWrites) -> None:
+    def __init__(
+        self, path: str, method: InvalidatingMethod, pending: FailedWrites, host: SyncClientHost[Any]
+    ) -> None:
         self.of_request = method.invalidation
-        self._pending = pending
+        self._pending, self._host = pending, host
         self._counts = metrics.counts_of(metrics.INVALIDATIONS, path, ("done", "deferred", "skipped"))
 
     async def after(
@@ -219,9 +225,11 @@ class Invalidations:
         It waits for half of the seconds that the call has `left`, so that its caller still gets the reply.
         `call` runs a function with the asyncio client.
         """
-        if reply is not None and reply.code in _STRANGERS:
+        if reply is not None and (reply.code or raised_grpc_code(reply.error)) in _STRANGERS:
             self._counts["skipped"].add(1)
             return
+        if left <= 0 and not (reply is not None and reply.is_ok):
+            self._host.schedule(repr(invalidation), LATE_COMMIT_SECONDS, partial(self._again, invalidation))
         seconds = max(left / 2, MIN_INVALIDATION_SECONDS) if 0 < left < 3_600 else None
         began, is_done = time.monotonic(), False
         try:
@@ -237,6 +245,9 @@ class Invalidations:
             if not is_done:
                 self.defer(invalidation)
             self._counts["done" if is_done else "deferred"].add(1)
+
+    async def _again(self, invalidation: Invalidation, _: object) -> None:
+        self.defer(invalidation)
 
     def defer(self, invalidation: Invalidation) -> None:
         for key in invalidation.keys:

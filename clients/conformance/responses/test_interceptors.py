@@ -164,6 +164,14 @@ async def test_a_field_that_the_server_does_not_know_is_not_ignored(
         assert seen(result) == ("OK", "newer", source)
 
 
+async def test_a_request_that_is_too_large_to_digest_bypasses_the_cache(
+    server: Server, origin: Origin, item: str
+) -> None:
+    fitting = "a" * (65_536 - pb.Ask(id=item).ByteSize() - 4)
+    for locale, source in (fitting, "fwd=miss"), (fitting + "a", "fwd=bypass"):
+        assert (await origin.play(server("Search", id=item, locale=locale, user="ann"))).source == source
+
+
 async def test_a_handlers_metadata_reaches_only_its_own_caller(
     server: Server, origin: Origin, item: str
 ) -> None:
@@ -330,6 +338,27 @@ async def test_a_caller_who_has_left_invalidates(
     await expire(raw, f"product:{item}:''")
 
 
+async def test_a_handler_that_was_cut_short_invalidates_again(
+    servers: list[Server], origin: Origin, raw: Client
+) -> None:
+    """Its query may commit after the first invalidation. All at once, since the second takes five seconds."""
+    keys = {server: secrets.token_hex(8) for server in servers}
+    for item in keys.values():
+        await raw.set(f"product:{item}:en", b"old")
+    calls = [server("Update", id=item, locale="en", timeout=2) for server, item in keys.items()]
+    handlers = [await origin.next() for _ in calls]
+    await asyncio.gather(*calls)
+    for server in servers:  # Time for it to learn of the deadline.
+        await origin.play(server("Plain"))
+    for handler in handlers:
+        handler.end("cut short", StatusCode.DEADLINE_EXCEEDED)
+    for item in keys.values():
+        await expire(raw, f"product:{item}:en")
+        await raw.set(f"product:{item}:en", b"loaded before the commit")
+    for item in keys.values():
+        await expire(raw, f"product:{item}:en")
+
+
 async def test_without_the_cache_calls_are_served_in_time_and_invalidate_later(
     servers: list[Server], origin: Origin, node: NodeProcess, raw: Client
 ) -> None:
@@ -338,8 +367,13 @@ async def test_without_the_cache_calls_are_served_in_time_and_invalidate_later(
     for server, item in items.items():
         await origin.play(server("Get", id=item), "old")
         await raw.set(f"search:{item}", b"old", tags=[f"search:{item}"])
+    loading = [server("Get", id=item, locale="de", timeout=6) for server, item in items.items()]
+    handlers = [await origin.next() for _ in loading]
     node.pause()
     try:
+        for handler in handlers:
+            handler.end("loaded")
+        assert {seen(each)[:2] for each in await asyncio.gather(*loading)} == {("OK", "loaded")}
         for method, text in ("Update", "done"), ("Get", "new"), ("Stock", "3"):
             calls = [server(method, id=item, timeout=6) for server, item in items.items()]
             for _ in calls:

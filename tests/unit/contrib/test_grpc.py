@@ -24,6 +24,7 @@ from cacheservice import Client, SyncClient
 from cacheservice.contrib import failed_writes
 from cacheservice.contrib.grpc import AsyncCacheInterceptor, CacheInterceptor, InvalidationPolicy, metrics
 from cacheservice.errors import OriginBusy
+from cacheservice.testing import wait_until
 from cacheservice.v1 import cache_pb2_grpc
 from clients.conformance.adapter import polling
 from clients.conformance.responses import catalog_pb2 as pb
@@ -98,13 +99,14 @@ def test_mistaken_arguments_say_what_to_pass() -> None:
 def test_cached_refuses_a_handler(serve: Serve) -> None:
     def annotated(request: pb.Ask, ctx: grpc.ServicerContext) -> None: ...
     def method(self: object, request, context) -> None: ...  # type: ignore[no-untyped-def]
-    def unusual(request: pb.Ask, ctx: object) -> None: ...
+    def unusual(ctx: object, request: pb.Ask) -> None: ...
 
     cached = SyncClient(NOBODY).cached
     for function in annotated, method:
         with pytest.raises(TypeError, match=r"`context` would be lost.*CacheInterceptor"):
             cached(lambda *_: "a:1")(function)
-    assert "would be lost" in serve(cached(lambda *_: "a:1")(unusual))("Plain").details()
+    helper = cached(lambda *_: "a:1")(unusual)
+    assert "would be lost" in serve(lambda request, ctx: helper(ctx, request))("Plain").details()
     cached("page:{request.path}:{context}", ignore=["self"])(method)  # That of a template.
 
 
@@ -184,6 +186,40 @@ def test_an_unusual_failure_ends_as_without_the_cache(serve: Serve, item: str, h
         done = call(method, id=item)
         assert (done.code(), done.details()) == (plain.code(), plain.details())
         assert not dict(done.trailing_metadata()).get("cache-status", "").endswith("hit")
+
+
+def test_a_status_is_seen_also_if_it_does_not_pass_the_handlers_context(serve: Serve, item: str) -> None:
+    def keep(handler: Any, request: pb.Ask, context: Any) -> Any:
+        contexts.append(context)
+        return handler(request, context)
+
+    def handler(request: pb.Ask, context: Any) -> pb.Answer:
+        context.cancel() if request.locale else contexts[-1].set_code(grpc.StatusCode.ABORTED)
+        return pb.Answer()
+
+    contexts: list[Any] = []
+    call = serve(handler, wrapping(keep))
+    for locale, code in [("", grpc.StatusCode.ABORTED), ("en", grpc.StatusCode.CANCELLED)] * 2:
+        assert call("Get", id=item, locale=locale).code() is code
+
+
+def test_an_exception_that_names_its_status_counts_as_that(serve: Serve, node: str, item: str) -> None:
+    class Denied(Exception):
+        status_code = grpc.StatusCode.PERMISSION_DENIED
+
+    def handler(request: pb.Ask, _: object) -> pb.Answer:
+        if request.heeds:
+            raise Denied
+        return pb.Answer(text="secret")
+
+    call = serve(handler)
+    with SyncClient(node) as cache:
+        call("Get", id=item, locale="en")
+        call("Price", id=item)
+        wait_until(lambda: cache.get(f"price:{item}") is None, "the expiry")
+        for method in "Price", "Update":
+            assert call(method, id=item, locale="en", heeds=True).code() is grpc.StatusCode.UNKNOWN
+        assert cache.get(f"product:{item}:en")
 
 
 def test_a_refusal_within_the_handler_is_a_refusal(serve: Serve, item: str) -> None:

@@ -1,7 +1,6 @@
 """A caller that waits for a load must not get a value that was replaced before it came."""
 
 import asyncio
-from math import inf
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -35,7 +34,7 @@ async def test_a_late_caller_does_not_share_a_delayed_response(
         tasks.create_task((other if delayed == "poll" else cache).get_or_load("k", origin.load))
         await origin.has_been_called(1)
         # A real node would give the late caller another ticket, which protects it once more.
-        monkeypatch.setattr(backend, "read", AsyncMock(return_value=await backend.read("k", inf)))
+        monkeypatch.setattr(backend, "read", AsyncMock(return_value=await backend.read("k")))
         early = tasks.create_task(cache.get_or_load("k", origin.load))
         await until(lambda: waiting)
         origin.may_go_on.set()

@@ -251,9 +251,9 @@ async def test_while_no_node_responds_callers_do_not_wait_for_it_one_by_one(
     backend = load_backend_of(cache)
     read = backend.read
 
-    def counted(key: str, patience: float) -> Any:
+    def counted(key: str) -> Any:
         asked.append(key)
-        return read(key, patience)
+        return read(key)
 
     backend.read = counted
     for _ in range(50):
@@ -291,7 +291,7 @@ async def test_the_cache_is_used_again_once_it_responds(
     backend = load_backend_of(cache)
     read = backend.read
 
-    async def fails(*_: object) -> Any:
+    async def fails(_: str) -> Any:
         raise Unavailable("no node")
 
     backend.read = fails
