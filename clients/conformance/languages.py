@@ -13,12 +13,12 @@ def python() -> list[str]:
     return [sys.executable, "-m", "clients.conformance.python_adapter"]
 
 
-def go() -> list[str]:
+def go(name: str = "adapter") -> list[str]:
     """`go tool` would ignore the compiler flags in GOFLAGS, and so compile gRPC a second time."""
-    program = str(go_program.ROOT / "build/go-adapter")
+    program = str(go_program.ROOT / f"build/go-{name}")
     with open(__file__) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # Tests run in several processes.
-        go_program.go("build", "-o", program, "./internal/adapter")
+        go_program.go("build", "-o", program, f"./internal/{name}")
     return [program]
 
 

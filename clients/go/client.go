@@ -174,6 +174,9 @@ func (c *Client) Close() error {
 // is not retried, and is not ordered after abandoned writes.
 func (c *Client) Conn() grpc.ClientConnInterface { return c.cluster }
 
+// Logger returns Config.Logger or its default, for packages that build on the client.
+func (c *Client) Logger() *slog.Logger { return c.cluster.log }
+
 // Increment adds delta to a counter, which starts at 0, and returns the sum. A counter without a time to live gets
 // ttl; 0 is the namespace's default. It fails with [ErrNotACounter] if the value is not a decimal int64.
 func (c *Client) Increment(ctx context.Context, key string, delta int64, ttl time.Duration) (sum int64, err error) {

@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 from socket import create_connection
+from textwrap import indent
 
 import pytest
 
@@ -35,9 +36,14 @@ def test_the_fake_and_a_cluster_pass_the_same_tests(cluster: ProcessCluster) -> 
     race = ["-race"] if os.environ.get("SOAK") else []
     go("vet", "./...")
     target = ",".join(cluster.addresses)
-    output = go("test", "-v", "-vet=off", "-count=1", *race, ".", "./example/...", CACHESERVICE_TARGET=target)
+    packages = ".", "./grpccache", "./example/..."
+    output = go("test", "-v", "-vet=off", "-count=1", *race, *packages, CACHESERVICE_TARGET=target)
     assert "--- PASS: TestValues/cluster" in output
     assert run([f"{go('env', 'GOROOT').strip()}/bin/gofmt", "-l", "."], CLIENT, None, BUILD_SECONDS) == ""
+
+
+def test_the_sdk_reads_the_interceptors_metrics() -> None:
+    assert "--- PASS: TestMetrics" in go("test", "-C", "internal/metricstest", "-v", "-vet=off", "-count=1")
 
 
 def test_the_stubs_are_up_to_date(tool: Callable[[str], str], tmp_path: Path) -> None:
@@ -46,17 +52,20 @@ def test_the_stubs_are_up_to_date(tool: Callable[[str], str], tmp_path: Path) ->
 
     tool("protoc-gen-go")
     run(["./generate.sh", str(tmp_path)], CLIENT, None, BUILD_SECONDS)
-    is_current = all(code(tmp_path / name) == code(CLIENT / name) for name in ("v1", "driver/v1"))
+    folders = "v1", "driver/v1", "example/shop/v1", "internal/conformance/v1"
+    is_current = all(code(tmp_path / name) == code(CLIENT / name) for name in folders)
     assert is_current, "run `make proto-go`"
 
 
-@pytest.mark.parametrize("page", ["clients/go/README.md", "docs/guides/go.md"])
+@pytest.mark.parametrize(
+    "page", ["clients/go/README.md", "docs/guides/go.md", "docs/guides/grpc-services.md"]
+)
 def test_the_samples_are_short_and_come_from_tested_files(page: str) -> None:
-    sources = "".join(file.read_text() for file in CLIENT.glob("example/*.go"))
+    sources = "".join(file.read_text() for file in CLIENT.glob("example/**/*.go"))
     samples = re.findall(r"```go\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     assert samples
     for sample in samples:
-        assert sample in sources
+        assert sample in sources or indent(sample, "\t") in sources
         assert len(sample.splitlines()) <= 20
 
 

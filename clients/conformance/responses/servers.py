@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 
 from clients.conformance.adapter import WAIT_SECONDS
+from clients.conformance.languages import go
 from clients.conformance.responses import catalog_pb2 as pb
 
 
@@ -25,6 +26,7 @@ BUILDERS: dict[str, Callable[[], list[str]]] = {
     "python": partial(python, "threads"),
     "python-aio": partial(python, "aio"),
     "python-mixed": partial(python, "mixed"),
+    "go": partial(go, "responses"),
 }
 """By name, a function that builds the server and returns its command."""
 

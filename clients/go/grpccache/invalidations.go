@@ -1,0 +1,212 @@
+package grpccache
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"cacheservice"
+)
+
+const (
+	minInvalidation = 100 * time.Millisecond // For which a response waits, however close the call's deadline is.
+	retryPause      = 500 * time.Millisecond
+	maxQueueBytes   = 4 << 20
+	recordBytes     = 160 // For each name besides its text: the map's slots, and the copy that is being repeated.
+	namesAtOnce     = 64
+)
+
+// name is a key or a tag.
+type name struct {
+	text  string
+	isTag bool
+}
+
+// invalidations removes what the calls of an invalidating method may have changed.
+type invalidations struct {
+	*method
+	queue *queue
+	count func(context.Context, outcome)
+}
+
+func (i *invalidations) serve(ctx context.Context, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (_ any, err error) {
+	names := i.removedBy(fields) // The handler may change its request.
+	defer func() { i.count(ctx, i.after(ctx, names, status.Code(err))) }()
+	return handler(ctx, request)
+}
+
+// after invalidates now, or else later. It waits for half of the call's time, so that its caller still gets the reply.
+func (i *invalidations) after(call context.Context, names []name, code codes.Code) outcome {
+	if code == codes.Unauthenticated || code == codes.PermissionDenied {
+		return skipped
+	}
+	ctx := trace.ContextWithSpan(context.Background(), trace.SpanFromContext(call))
+	if deadline, ok := call.Deadline(); ok && call.Err() == nil {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, max(minInvalidation, time.Until(deadline)/2))
+		defer cancel()
+	}
+	result := done
+	for n, err := range remove(ctx, i.queue.client, names) {
+		if err != nil {
+			result = deferred
+			i.queue.add(names[n])
+		}
+	}
+	return result
+}
+
+// remove makes one attempt for all names at once, and returns the error of each.
+func remove(ctx context.Context, client *cacheservice.Client, names []name) []error {
+	errs := make([]error, len(names))
+	var attempts sync.WaitGroup
+	for i, n := range names {
+		attempts.Go(func() {
+			if n.isTag {
+				_, errs[i] = client.InvalidateTag(ctx, n.text)
+			} else {
+				_, errs[i] = client.Delete(ctx, n.text)
+			}
+		})
+	}
+	attempts.Wait()
+	return errs
+}
+
+// queue has the names whose entries are still to be removed. A goroutine repeats that for as long as there are any.
+type queue struct {
+	client  *cacheservice.Client
+	metrics metrics
+	closing chan struct{}
+	retries sync.WaitGroup
+	close   func() error
+
+	mutex      sync.RWMutex
+	pending    map[name]uint64 // The number of its last failure. A removal makes up only for those before it.
+	failures   uint64
+	bytes      int
+	isRetrying bool
+	isClosed   bool
+	loggedAt   time.Time
+}
+
+func newQueue(client *cacheservice.Client, metrics metrics) *queue {
+	q := &queue{client: client, metrics: metrics, closing: make(chan struct{}), pending: map[name]uint64{}}
+	q.close = sync.OnceValue(q.finish)
+	return q
+}
+
+// covers reports whether an entry must not be served. Ask before the read, which a removal could overtake.
+func (q *queue) covers(key string, tags []string) bool {
+	q.mutex.RLock()
+	defer q.mutex.RUnlock()
+	return q.pending[name{text: key}] > 0 || slices.ContainsFunc(tags, func(tag string) bool { return q.pending[name{tag, true}] > 0 })
+}
+
+func (q *queue) add(n name) {
+	q.mutex.Lock()
+	defer q.mutex.Unlock()
+	switch size := len(n.text) + recordBytes; {
+	case q.isClosed:
+		q.drop("the interceptor is closed")
+		return
+	case q.pending[n] > 0:
+	case q.bytes+size > maxQueueBytes:
+		q.drop("too many to remember")
+		return
+	default:
+		q.bytes += size
+		q.metrics.pending.Add(context.Background(), 1)
+	}
+	q.failures++
+	if q.pending[n] = q.failures; !q.isRetrying {
+		q.isRetrying = true
+		q.retries.Go(q.retry)
+	}
+}
+
+// forget takes a name out of the queue. The mutex must be held.
+func (q *queue) forget(n name) {
+	delete(q.pending, n)
+	q.bytes -= len(n.text) + recordBytes
+	q.metrics.pending.Add(context.Background(), -1)
+}
+
+// drop reports that a name is given up, in the log at most once a minute. The mutex must be held.
+func (q *queue) drop(reason any) {
+	if q.metrics.dropped.Add(context.Background(), 1); time.Since(q.loggedAt) >= time.Minute {
+		q.loggedAt = time.Now()
+		q.client.Logger().Error("cacheservice: invalidations have failed, and old responses may be served until they expire", "reason", reason)
+	}
+}
+
+func (q *queue) retry() {
+	for isRetrying := true; isRetrying; {
+		select {
+		case <-time.After(retryPause):
+		case <-q.closing:
+			return
+		}
+		q.removeAll()
+		q.mutex.Lock()
+		isRetrying = len(q.pending) > 0
+		q.isRetrying = isRetrying
+		q.mutex.Unlock()
+	}
+}
+
+// removeAll goes through the queue in a random order, until a whole batch fails.
+func (q *queue) removeAll() {
+	q.mutex.RLock()
+	due, lastFailure := slices.Collect(maps.Keys(q.pending)), q.failures
+	q.mutex.RUnlock()
+	for names := range slices.Chunk(due, namesAtOnce) {
+		errs, isStuck := remove(context.Background(), q.client, names), true
+		q.mutex.Lock()
+		for i, err := range errs {
+			if errors.Is(err, cacheservice.ErrInvalidArgument) || errors.Is(err, cacheservice.ErrPermissionDenied) ||
+				errors.Is(err, cacheservice.ErrClosed) {
+				q.drop(err)
+			} else if err != nil {
+				continue
+			}
+			if isStuck = false; q.pending[names[i]] <= lastFailure {
+				q.forget(names[i])
+			}
+		}
+		if q.mutex.Unlock(); isStuck {
+			return
+		}
+	}
+}
+
+// finish ends the goroutine, makes a last attempt, and gives up what is left.
+func (q *queue) finish() error {
+	q.mutex.Lock()
+	q.isClosed = true
+	q.mutex.Unlock()
+	close(q.closing)
+	q.retries.Wait()
+	q.removeAll()
+	q.mutex.Lock()
+	defer q.mutex.Unlock()
+	left := len(q.pending)
+	for n := range q.pending {
+		q.forget(n)
+		q.drop("the interceptor is closed")
+	}
+	if left > 0 {
+		return fmt.Errorf("grpccache: %d keys and tags could not be invalidated", left)
+	}
+	return nil
+}

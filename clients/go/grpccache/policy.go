@@ -1,0 +1,250 @@
+package grpccache
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/descriptorpb"
+
+	"cacheservice"
+	"cacheservice/internal/spelling"
+	pb "cacheservice/v1"
+)
+
+const minSeconds, maxSeconds = 0.001, 10 * 365 * 24 * 3_600
+
+var headerName = regexp.MustCompile(`^[0-9a-z_.-]+$`)
+
+// method is one whose policy has been checked. It is cached if it has a key, and otherwise invalidates.
+type method struct {
+	protoreflect.MethodDescriptor
+	tags        []*template
+	removedKeys []*template
+
+	key            *template
+	vary           []string
+	ignored        ignored
+	rivals         []*regexp.Regexp // The keys of other methods that a caller could also spell with this one's template.
+	times          []cacheservice.Option
+	cachesNotFound bool
+}
+
+// methods returns those that have a policy.
+func (s *settings) methods() (methods []*method, err error) {
+	for _, name := range slices.Sorted(maps.Keys(s.policies)) {
+		if s.descriptors[name] == nil {
+			return nil, fmt.Errorf("there is no method %q: the Files have %v", name, slices.Sorted(maps.Keys(s.descriptors)))
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.descriptors)) {
+		m, policies := &method{MethodDescriptor: s.descriptors[name]}, s.policies[name]
+		if policies == nil {
+			policies, err = declared(m)
+		}
+		if err == nil && len(policies) > 0 {
+			methods, err = append(methods, m), m.adopt(policies)
+		}
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", name, err)
+		}
+	}
+	if len(methods) == 0 {
+		return nil, errors.New("no method has a policy: pass Files that have the option (cacheservice.v1.cache), or add Cache")
+	}
+	for _, m := range methods {
+		for _, other := range methods {
+			if err := m.keepApartFrom(other); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return methods, nil
+}
+
+// declared parses a method's options again, because a descriptor that was built at run time may lack our extensions.
+func declared(m protoreflect.MethodDescriptor) (policies []proto.Message, err error) {
+	options := &descriptorpb.MethodOptions{}
+	data, err := proto.Marshal(m.Options())
+	err = errors.Join(err, proto.Unmarshal(data, options))
+	for _, extension := range []protoreflect.ExtensionType{pb.E_Cache, pb.E_Invalidate} {
+		if proto.HasExtension(options, extension) {
+			policies = append(policies, proto.GetExtension(options, extension).(proto.Message))
+		}
+	}
+	return policies, err
+}
+
+// adopt fails, saying what to change, if the policies break a rule.
+func (m *method) adopt(policies []proto.Message) error {
+	switch policy, isCached := policies[0].(*CachePolicy); {
+	case m.IsStreamingClient() || m.IsStreamingServer():
+		return errors.New("it has a stream, and only unary methods can have a policy: remove the policy")
+	case len(policies) > 1:
+		return errors.New("it has several policies, and a hit would skip an invalidation: keep one `cache` or `invalidate`")
+	case !policies[0].ProtoReflect().IsValid():
+		return errors.New("its policy is nil")
+	case len(policies[0].ProtoReflect().GetUnknown()) > 0:
+		return errors.New("its policy has a field of a newer options.proto: upgrade cacheservice")
+	case isCached:
+		return m.adoptCache(policy)
+	}
+	return m.adoptInvalidation(policies[0].(*InvalidationPolicy))
+}
+
+func (m *method) adoptInvalidation(policy *InvalidationPolicy) (err error) {
+	if len(policy.Keys)+len(policy.Tags) == 0 {
+		return errors.New("`invalidate` is empty: give it `keys` or `tags`")
+	}
+	for _, text := range policy.Keys {
+		key, err := parseKey(m.Input(), text)
+		if err != nil {
+			return err
+		} else if key.hasDigest {
+			return errors.New("a key with {*} cannot be deleted: give its entries `tags`, and invalidate those")
+		}
+		m.removedKeys = append(m.removedKeys, key)
+	}
+	m.tags, err = parseTags(m.Input(), policy.Tags)
+	return err
+}
+
+func (m *method) adoptCache(policy *CachePolicy) (err error) {
+	if m.key, err = parseKey(m.Input(), policy.Key); err != nil {
+		return err
+	}
+	if m.tags, err = parseTags(m.Input(), policy.Tags); err != nil {
+		return err
+	}
+	m.ignored = ignored{}
+	for _, text := range policy.Ignore {
+		p, err := parsePath(m.Input(), text)
+		if err != nil {
+			return fmt.Errorf("`ignore` names the unknown field %q: %w", text, err)
+		}
+		m.ignored.add(p)
+	}
+	if err := errors.Join(m.adoptAudience(policy), m.adoptTimes(policy)); err != nil || m.key.hasDigest {
+		return err
+	}
+	if missing := leftOut(m.Input(), slices.Concat(m.key.Names, policy.Ignore), ""); len(missing) > 0 {
+		return fmt.Errorf("the key %q leaves out %s, so different requests would share a response: add each to the key, or to "+
+			"`ignore` if the response does not depend on it, or add {*} to the key", policy.Key, strings.Join(missing, ", "))
+	}
+	return nil
+}
+
+func (m *method) adoptAudience(policy *CachePolicy) error {
+	if policy.Public == (len(policy.Vary) > 0) {
+		return errors.New("state either `public: true`, if every caller may see the response, or `vary` with the headers " +
+			`that identify the caller, such as "authorization"`)
+	}
+	if !policy.Public && !m.key.hasDigest {
+		return fmt.Errorf("`vary` needs {*} in the key, as in %q, which covers the headers", m.key.namespace()+":{*}")
+	}
+	for _, name := range policy.Vary {
+		if m.vary = append(m.vary, strings.ToLower(name)); !headerName.MatchString(strings.ToLower(name)) {
+			return fmt.Errorf("`vary` has %q: give the name of one header in each element", name)
+		}
+	}
+	slices.Sort(m.vary)
+	m.vary = slices.Compact(m.vary)
+	return nil
+}
+
+func (m *method) adoptTimes(policy *CachePolicy) (err error) {
+	duration := func(name string, seconds float64) time.Duration {
+		if seconds != 0 && !(seconds >= minSeconds && seconds <= maxSeconds) {
+			err = fmt.Errorf("`%s` must be 0, or %v to %d", name, minSeconds, maxSeconds)
+		}
+		return time.Duration(math.Round(seconds*1e6)) * time.Microsecond
+	}
+	m.cachesNotFound, m.times = policy.NotFoundTtlSeconds > 0, []cacheservice.Option{
+		cacheservice.TTL(duration("ttl_seconds", policy.TtlSeconds)),
+		cacheservice.Stale(duration("stale_seconds", policy.StaleSeconds)),
+		cacheservice.StaleIfError(duration("stale_if_error_seconds", policy.StaleIfErrorSeconds)),
+		cacheservice.AbsentTTL(duration("not_found_ttl_seconds", policy.NotFoundTtlSeconds)),
+	}
+	return err
+}
+
+// leftOut returns the paths of the fields that are not named, neither whole nor in all their parts.
+func leftOut(message protoreflect.MessageDescriptor, named []string, prefix string) (missing []string) {
+	for i := range message.Fields().Len() {
+		field := message.Fields().Get(i)
+		switch own := prefix + string(field.Name()); {
+		case slices.Contains(named, own):
+		case !field.IsList() && slices.ContainsFunc(named, func(name string) bool { return strings.HasPrefix(name, own+".") }):
+			missing = append(missing, leftOut(field.Message(), named, own+".")...)
+		default:
+			missing = append(missing, own)
+		}
+	}
+	return missing
+}
+
+// keepApartFrom makes sure that no call of this method gets a response of the other.
+func (m *method) keepApartFrom(other *method) error {
+	switch {
+	case m == other || m.key == nil || other.key == nil:
+	case !m.key.hasDigest && !other.key.hasDigest && slices.Equal(m.key.Layout, other.key.Layout):
+		return fmt.Errorf("%s and %s would share responses, because their keys %q and %q differ at most in the names of fields: "+
+			"give each its own literal text, or add {*}", m.FullName(), other.FullName(), m.key.text, other.key.text)
+	case m.key.yieldsTo(other.key):
+		m.rivals = append(m.rivals, other.key.pattern())
+	}
+	return nil
+}
+
+// keyOf returns the key of a call's response, or false if the call must bypass the cache.
+func (m *method) keyOf(ctx context.Context, request protoreflect.Message) (string, bool) {
+	if !m.key.hasDigest {
+		key := m.key.key(request, "")
+		isTaken := slices.ContainsFunc(m.rivals, func(rival *regexp.Regexp) bool { return rival.MatchString(key) })
+		return spelling.Bounded(key), !isTaken && !hasUnknownFields(request, m.ignored)
+	}
+	var headers []byte
+	for _, name := range m.vary {
+		values, joined := metadata.ValueFromIncomingContext(ctx, name), []byte(nil)
+		if strings.Join(values, "") == "" {
+			return "", false
+		}
+		for _, value := range values {
+			joined = protowire.AppendString(joined, value)
+		}
+		headers = protowire.AppendBytes(protowire.AppendString(headers, name), joined)
+	}
+	whole, ok := digest(m.FullName(), request, m.ignored, headers)
+	return spelling.Bounded(m.key.key(request, whole)), ok
+}
+
+// hasUnknownFields reports whether a request has content that no template can name: a newer caller's fields, or extensions.
+func hasUnknownFields(message protoreflect.Message, skip ignored) (found bool) {
+	message.Range(func(field protoreflect.FieldDescriptor, value protoreflect.Value) bool {
+		found = field.IsExtension() ||
+			field.Message() != nil && !skip.isWhole(field.Number()) && hasUnknownFields(value.Message(), skip[field.Number()])
+		return !found
+	})
+	return found || len(message.GetUnknown()) > 0
+}
+
+// removedBy returns what a call of an invalidating method removes.
+func (m *method) removedBy(request protoreflect.Message) (names []name) {
+	for _, key := range m.removedKeys {
+		names = append(names, name{text: spelling.Bounded(key.key(request, ""))})
+	}
+	for _, tag := range tagsOf(m.tags, request) {
+		names = append(names, name{tag, true})
+	}
+	return names
+}
