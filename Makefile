@@ -98,8 +98,9 @@ docs-serve: $(VENV)/docs ## Show the documentation site at http://127.0.0.1:8000
 	$(MKDOCS) serve
 proto: .venv-proto/done ## Generate the Python stubs from proto/
 	.venv-proto/bin/python scripts/generate_stubs.py .
-proto-go: .venv-proto/done .tools/done # Generate the stubs in clients/go from proto/
+proto-go: .venv-proto/done .tools/done # Generate the stubs in clients/go, and those of a benchmark
 	clients/go/generate.sh
+	benchmarks/client/responses/go/generate.sh
 proto-typescript: $(VENV)/test # Generate the stubs in clients/typescript/src/generated from proto/
 	cd clients/typescript && npm ci --ignore-scripts && PATH="$(CURDIR)/$(BIN):$$PATH" npm run generate
 settings: $(VENV)/dev # Generate the table in docs/reference/settings.md and the schema of the chart's values
