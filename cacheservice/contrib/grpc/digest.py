@@ -45,12 +45,12 @@ def _canonical(data: bytes, at: int, message: Any, ignored: Ignored) -> tuple[by
         if wire_type == _END_OF_GROUP:
             at = begin
             break
-        inner = known[number].message_type if number in known else None
+        inner = _message_type(known[number], wire_type) if number in known else None
         within, map_key = ignored.get(number, _NOTHING), b""
         if wire_type == _DELIMITED:
             size, begin = _read_varint(data, begin)
             body, at = data[begin : begin + size], begin + size
-            if inner is not None and within is not None and known[number].type != known[number].TYPE_GROUP:
+            if inner is not None and within is not None:
                 body = _canonical(body, 0, inner, within)[0]
                 map_key = _map_key(body) if inner.GetOptions().map_entry else b""
             body = _delimited(body)
@@ -64,6 +64,11 @@ def _canonical(data: bytes, at: int, message: Any, ignored: Ignored) -> tuple[by
             records.append((number, map_key, _varint(tag) + body))
     records.sort(key=_ORDER)
     return b"".join([record for _, _, record in records]), at
+
+
+def _message_type(field: Any, wire_type: int) -> Any:
+    """A record with another wire type than its field's is an unknown field, which no parser has checked."""
+    return field.message_type if (field.type == field.TYPE_GROUP) == (wire_type == _GROUP) else None
 
 
 def _map_key(entry: bytes) -> bytes:

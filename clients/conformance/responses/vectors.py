@@ -69,6 +69,7 @@ def _awkward() -> list[Message | bytes]:
         bytes.fromhex("8001027801"),  # The unknown fields 16 and 15.
         b"\x42\x02" + UNKNOWN,  # Within an item.
         bytes.fromhex("7b100208017c"),  # An unknown group.
+        bytes.fromhex("530a01ff54"),  # One with the number of a message field.
     ]
 
 
