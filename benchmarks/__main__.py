@@ -10,7 +10,7 @@ from pathlib import Path
 BENCHMARKS = {
     "store": "all_figures churn compression compression_hits hit_ratio memory miss_causes plot policies"
     " speed",
-    "client": "adapters builds frameworks go near_cache operations peers reconnects"
+    "client": "adapters builds frameworks go grpc_responses near_cache operations peers reconnects"
     " redis_protocol scripts stubs typescript",
     "cluster": "abuse capacity density failover fleet follow follow_backfill follow_migrations"
     " follow_race full_pods job_queues leaderboard leaderboard_faults"

@@ -15,6 +15,9 @@ import (
 // maxDepth is where the parsers of other languages stop. Each level is copied once, and Go's parser allows 10,000.
 const maxDepth = 100
 
+// maxDigested is the size of a request above which no language digests it, because that would hold up Python's servers.
+const maxDigested = 64 << 10
+
 // ignored has, by field number, nil for a field that is ignored whole, or else what is ignored within it.
 type ignored map[protowire.Number]ignored
 
@@ -36,8 +39,11 @@ func (i ignored) add(p path) {
 }
 
 // digest returns the text of {*}, by docs/reference/client-protocol.md#interceptors-for-grpc-servers. It fails for a
-// request that is nested too deeply, or that an earlier interceptor has made invalid.
+// request that is too large or nested too deeply, or that an earlier interceptor has made invalid.
 func digest(method protoreflect.FullName, request protoreflect.Message, skip ignored, headers []byte) (string, bool) {
+	if proto.Size(request.Interface()) > maxDigested {
+		return "", false
+	}
 	data, err := proto.MarshalOptions{AllowPartial: true}.Marshal(request.Interface())
 	form, ok := canonical(data, request.Descriptor(), skip, maxDepth)
 	parts := protowire.AppendBytes(protowire.AppendString(nil, string(method)), form)

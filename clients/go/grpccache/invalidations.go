@@ -20,6 +20,7 @@ import (
 
 const (
 	minInvalidation = 100 * time.Millisecond // For which a response waits, however close the call's deadline is.
+	lateCommit      = 5 * time.Second        // When that of a handler that was cut short is repeated.
 	retryPause      = 500 * time.Millisecond
 	maxQueueBytes   = 4 << 20
 	recordBytes     = 160 // For each name besides its text: the map's slots, and the copy that is being repeated.
@@ -50,8 +51,13 @@ func (i *invalidations) after(call context.Context, names []name, code codes.Cod
 	if code == codes.Unauthenticated || code == codes.PermissionDenied {
 		return skipped
 	}
+	deadline, hasDeadline := call.Deadline()
+	hasLeft := call.Err() != nil || hasDeadline && !time.Now().Before(deadline)
+	if hasLeft && code != codes.OK { // The database may still commit its query.
+		time.AfterFunc(lateCommit, func() { i.queue.addUnlessClosed(names) })
+	}
 	ctx := trace.ContextWithSpan(context.Background(), trace.SpanFromContext(call))
-	if deadline, ok := call.Deadline(); ok && call.Err() == nil {
+	if hasDeadline && !hasLeft {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, max(minInvalidation, time.Until(deadline)/2))
 		defer cancel()
@@ -132,6 +138,16 @@ func (q *queue) add(n name) {
 	if q.pending[n] = q.failures; !q.isRetrying {
 		q.isRetrying = true
 		q.retries.Go(q.retry)
+	}
+}
+
+func (q *queue) addUnlessClosed(names []name) {
+	select {
+	case <-q.closing:
+	default:
+		for _, n := range names {
+			q.add(n)
+		}
 	}
 }
 
