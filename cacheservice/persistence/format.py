@@ -103,6 +103,8 @@ class StoredWrites(BaseModel):
     keys: bytes
     """The keys and how they were written, encoded as a compressed block."""
     has_gap: bool
+    given_up: bytes | None = None
+    """The fingerprints of the keys that it has written since their last holders were given up."""
 
 
 class Footer(BaseModel):
@@ -200,7 +202,9 @@ class SnapshotWriter:
             clock=clock,
             writes=None
             if writes is None
-            else StoredWrites(keys=self._compressor.compress(writes.rows), has_gap=writes.has_gap),
+            else StoredWrites(
+                keys=self._compressor.compress(writes.rows), has_gap=writes.has_gap, given_up=writes.given_up
+            ),
         )
         text = record.model_dump_json().encode()
         self._write(text + _TRAILER.pack(len(text), xxh3_64_intdigest(text), _TRAILER_MARK))
@@ -306,7 +310,7 @@ class SnapshotReader:
         return (
             None
             if stored is None
-            else SavedWrites(ZstdDecompressor().decompress(stored.keys), stored.has_gap)
+            else SavedWrites(ZstdDecompressor().decompress(stored.keys), stored.has_gap, stored.given_up)
         )
 
     def dictionaries(self) -> list[Dictionary]:

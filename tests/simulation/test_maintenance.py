@@ -74,11 +74,13 @@ class Visitors:
         for _ in range(round(2 * seconds)):
             await asyncio.gather(self.visit(), asyncio.sleep(0.5))
 
-    async def stay_through_pause(self, node_id: str, lag_seconds: float) -> None:
-        """The node pauses for two seconds, and then takes that long to catch up."""
+    async def stay_through_pause(self, node_id: str, lag_seconds: float, seconds: float = 2) -> None:
+        """The node pauses for `seconds`, and then takes `lag_seconds` to catch up."""
         world = self._site.world
         world.lag_seconds = lambda _: lag_seconds
-        await asyncio.gather(world.stand_still(world.nodes[node_id], 2), self.stay(3 + lag_seconds))
+        await asyncio.gather(
+            world.stand_still(world.nodes[node_id], seconds), self.stay(seconds + 1 + lag_seconds)
+        )
         world.lag_seconds = lambda _: 0
 
 
@@ -319,7 +321,8 @@ def test_no_value_returns_whatever_is_done_to_full_nodes(seed: int) -> None:
             async with site.stopped(node_id):
                 await site.change()
                 if len(world.nodes) > 2:  # Otherwise the others have no majority.
-                    await visitors.stay_through_pause(other, random.choice((0, 2, 4)))
+                    lag_seconds, seconds = random.choice((0, 2, 4)), random.choice((2, 2, 7, 20))
+                    await visitors.stay_through_pause(other, lag_seconds, seconds)
                 await visitors.stay(1)
 
         async def restart_during_pause() -> None:

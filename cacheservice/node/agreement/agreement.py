@@ -55,6 +55,7 @@ from cacheservice.node.cluster.timeouts import INFINITE_MS, READ_LEASE_MS
 from cacheservice.node.cluster.transport import Transport
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.succession.given_up import may_end_listing
 from cacheservice.node.succession.lagging import may_advance
 from cacheservice.node.tasks import Tasks
 from cacheservice.ring import RingMember
@@ -171,7 +172,7 @@ class Agreement:
         """Whether this node knows a reason for a new term, so that it should poll the others."""
         current, ring_member = self._ownership.configuration, self._ring_member()
         if not self._ownership.joined:
-            return ring_member is not None or self._node_id in current.records
+            return ring_member is not None or current.needs(self._node_id)
         progress = self._replication.progress()
         return (
             current.term != self._vote.promised
@@ -187,6 +188,7 @@ class Agreement:
                 self.absences.dead() | self.absences.overdue()
             )
             or self.absences.delay_left_ms() == 0
+            or may_end_listing(current, self._node_id, progress)
             or may_advance(current, self._node_id, progress)
         )
 

@@ -199,6 +199,9 @@ class Handoff:
             self._passes_done = self._position = self.refused = 0
             self._has_selected = False
             self.meter = HandoffMeter(self._node_id, current.handoff, self._transfer)
+        if self._node_id in before.successors.node_ids and current.successors != before.successors:
+            is_same = current.successors.since == before.successors.since
+            self.has_unowned |= not (is_same and self._node_id in current.successors.node_ids)
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
             self.has_unowned, self.verified, self._position = True, current.handoff, 0
         self.wake()

@@ -66,6 +66,7 @@ class Regions(ClusterObserver):
         self._agreement = agreement
         self._primary = primary
         self._missed = node.replicator.missed
+        self._given_up = node.replicator.given_up
         self._authority = Authority(clock)
         self._has_joined = False
         self._unlisted: set[str] = set()
@@ -305,6 +306,7 @@ class Regions(ClusterObserver):
         """Executes a HOLD record. Returns False for a gap that this node has not repaired yet."""
         if record.kind >= GAP:
             self._missed.record_gap()  # An absent node's entries would escape the comparison.
+            self._given_up.discard()
             return self._comparison.request(record)
         self.outbox.hold(record, self._clock.now_ms() + hold_ms)
         return True

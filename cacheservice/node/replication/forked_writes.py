@@ -35,6 +35,8 @@ class SavedWrites(NamedTuple):
 
     rows: bytes
     has_gap: bool
+    given_up: bytes | None = None
+    """See `GivenUpWrites.saved`."""
 
 
 class ForkedWrite:

@@ -24,6 +24,7 @@ from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.rebalancing.in_flight import InFlight
 from cacheservice.node.rebalancing.plan import add_by_primary
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, TIMEOUT_MS
+from cacheservice.node.replication.given_up_writes import GivenUpWrites
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store
@@ -51,6 +52,7 @@ class Orphans:
         ownership: Ownership,
         transport: Transport,
         in_flight: InFlight,
+        given_up: GivenUpWrites,
         has_offers: Callable[[], bool],
     ) -> None:
         """`has_offers` tells whether this node has yet to offer its writes from a network partition."""
@@ -67,6 +69,7 @@ class Orphans:
         self._ownership = ownership
         self._transport = transport
         self._in_flight = in_flight
+        self._given_up = given_up
         self._has_offers = has_offers
 
     def term_began(self, before: Configuration) -> None:
@@ -83,6 +86,7 @@ class Orphans:
 
     def before_page(self, prefix: str) -> None:
         """Keeps a node that has returned from giving back entries behind the cursor of a scan."""
+        self._given_up.scanned(prefix)
         current = self._ownership.configuration
         delay = current.rebalancing_delay
         has_returned = delay is not None and delay.lost and len(current.away) < len(delay.absent_nodes)

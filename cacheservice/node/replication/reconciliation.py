@@ -29,12 +29,15 @@ Linked keys are offered in one message. Unless the result for each is the loser'
 keys and `max_message_bytes`, only their plain writes and deletions count. RENAME across hash tags is a plain
 write of the new key, and an edit of the old one. The entries that a winning minority gets also replace the
 counters and locks that it has begun anew.
+
+A node that was given up with the last copies of some keys offers them in the same way, whether it has served
+meanwhile or not. They count if the others have not written the keys since; see succession/given_up.py.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import islice
@@ -56,6 +59,7 @@ from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites, SavedWrites, saved_writes
+from cacheservice.node.replication.given_up_writes import GivenUpWrites
 from cacheservice.node.replication.written_keys import WrittenKeys
 from cacheservice.node.shard import large, merging, room
 from cacheservice.node.shard.observer import Deleter
@@ -87,6 +91,7 @@ class Reconciliation:
     def __init__(
         self,
         node_id: str,
+        process: int,
         shard: Shard,
         scheduler: Scheduler,
         namespaces: Namespaces,
@@ -95,10 +100,12 @@ class Reconciliation:
         transport: Transport,
         ownership: Ownership,
         forked: ForkedWrites,
+        given_up: GivenUpWrites,
         transfer: Transfer,
         copies: LargeCopies,
     ) -> None:
         self._node_id = node_id
+        self._process = process
         self._shard = shard
         self._scheduler = scheduler
         self._namespaces = namespaces
@@ -107,6 +114,7 @@ class Reconciliation:
         self._transport = transport
         self._ownership = ownership
         self._forked = forked
+        self._given_up = given_up
         self._written_keys = WrittenKeys(node_id, shard.source_versions, shard.changes, clock, ownership)
         self._transfer = transfer
         self._copies = copies
@@ -114,8 +122,8 @@ class Reconciliation:
         """The version from which the cluster lacks this node's writes; 0 if it has them all."""
         self._lists: list[dict[str, ForkedWrite]] = []
         """The written keys that are yet to be offered, for each partition that this node has lost."""
-        self._copies_of: Layout | None = None
-        """While this node has copies to offer, the layout under which they were up to date."""
+        self._copies_due: dict[OfferKind, Callable[[str], list[str]]] = {}
+        """The copies that this node has yet to offer, each kind with the up-to-date holders of a key."""
         self._copies_position = 0
         self._is_resumed = False
         """Whether this node has yet to join after `resume`."""
@@ -125,7 +133,7 @@ class Reconciliation:
     @property
     def is_pending(self) -> bool:
         """Whether this node has entries to offer. They must not be overwritten or dropped until then."""
-        return self._diverged_at > 0 or self._copies_of is not None
+        return self._diverged_at > 0 or len(self._copies_due) > 0
 
     @property
     def has_gap(self) -> bool:
@@ -142,7 +150,7 @@ class Reconciliation:
     def saved(self) -> SavedWrites:
         """Returns the keys that this node may have to offer after a restart. Call it after the last write."""
         keys = {key: each for listed in (*self._lists, self._forked.keys) for key, each in listed.items()}
-        return saved_writes(keys, has_gap=self.has_gap)
+        return saved_writes(keys, has_gap=self.has_gap)._replace(given_up=self._given_up.saved())
 
     def resume(self, saved: SavedWrites | None, stopped_at: int, shift: int) -> None:
         """Continues a process whose final snapshot is restored. `shift` converts that process's times.
@@ -151,6 +159,7 @@ class Reconciliation:
         """
         self._is_resumed = True
         self._written_keys.resume(stopped_at + shift)
+        self._given_up.restore(None if saved is None else saved.given_up)
         if saved is not None:
             self._forked.restore(saved, shift)
         elif self._ownership.served_under.may_be_split:
@@ -172,10 +181,17 @@ class Reconciliation:
             # A minority's list begins at its last majority, which may be later than an old volume's writes.
             is_later = current.may_be_split and current.volatile.forked_after > served.volatile.majority_term
             self._offers_entries = not (self._is_resumed and is_later)
-        self._is_resumed = False
+        is_resumed, self._is_resumed = self._is_resumed, False
         has_rejoined = self._ownership.joined > served.term
-        if has_rejoined and current.wants_copies_of(served) and self._copies_of is None:
-            self._copies_of, self._copies_position = Layout(served, Guarantee.VOLATILE), 0
+        if has_rejoined and current.wants_copies_of(served):
+            layout = Layout(served, Guarantee.VOLATILE)
+            self._copies_due.setdefault(OfferKind.COPIES, lambda key: layout.holders(key).in_sync)
+        has_entries = is_resumed or served.joined(self._node_id, self._process) > 0
+        is_expected = has_entries and current.has_given_up(self._node_id, served, has_restarted=is_resumed)
+        if has_rejoined and is_expected and current.given_up is not None:
+            self._copies_due[OfferKind.LAST_COPIES] = current.given_up.holders_of
+            self._copies_position = 0
+        self._given_up.term_began()
         self._forked.term_began(has_rejoined=has_rejoined)
         self._written_keys.term_began(has_rejoined=has_rejoined)
         return since
@@ -198,12 +214,18 @@ class Reconciliation:
             await self._offer_all_since(since, kind)
         if not self._lists:
             self._diverged_at = 0
-        if self._copies_of is not None and not is_restoring:
-            await self._offer_copies(self._copies_of)
-            self._copies_of = None
+        while self._copies_due and not is_restoring:
+            kind, holders_of = next(iter(self._copies_due.items()))
+            await self._offer_copies(kind, holders_of)
+            self._copies_position = 0
+            if self._copies_due[kind] is holders_of:
+                del self._copies_due[kind]
 
     async def _offer_listed(self, listed: dict[str, ForkedWrite], kind: OfferKind) -> None:
         while part := list(islice(listed.items(), MAX_BATCH_KEYS)):
+            # As writes they would find no entry, and the keys would stay missing.
+            if (holders_of := self._copies_due.get(OfferKind.LAST_COPIES)) is not None:
+                await self._offer_copies_of([key for key, _ in part], OfferKind.LAST_COPIES, holders_of)
             alone = {key: each for key, each in part if each.linked is None}
             offers: list[Change] = []
             async for keys in Steps(self._scheduler, "merge", chunks(alone, OFFERS_PER_STEP)):
@@ -290,29 +312,43 @@ class Reconciliation:
             time = (each.version >> LOGICAL_BITS) + offset
             yield Change.of(each.key, Entry(b"", each.version, time, absent=True))
 
-    async def _offer_copies(self, layout: Layout) -> None:
-        """Offers the entries that were up to date here, and of which the primary has another version."""
-        ownership = self._ownership
+    async def _offer_copies(self, kind: OfferKind, holders_of: Callable[[str], list[str]]) -> None:
         async for position, found in Steps(
             self._scheduler, "merge", self._shard.store.walk(self._copies_position)
         ):
-            copies: list[Change] = []
-            async for keys in Steps(self._scheduler, "merge", keys_in(found)):
-                copies += [
-                    each
-                    for each in merging.entries_of(self._shard, keys)
-                    if each.version < ownership.stale_below
-                    and self._is_volatile(each.key)
-                    and self._node_id in layout.holders(each.key).in_sync
-                ]
-            async for batch, _ in Steps(self._scheduler, "merge", batches(copies)):
-                if not ownership.configuration.may_be_split:
-                    return
-                for primary, changes in self._by_primary(batch).items():
-                    keys, versions = keys_and_versions(changes)
-                    differing = set(await self._transfer.differing(primary, keys, versions, ownership.term))
-                    await self._offer([each for each in changes if each.key in differing], OfferKind.COPIES)
+            if not self._are_wanted(kind):
+                return
+            await self._offer_copies_of([key for key, _ in found], kind, holders_of)
             self._copies_position = position
+
+    async def _offer_copies_of(
+        self, keys: list[str], kind: OfferKind, holders_of: Callable[[str], list[str]]
+    ) -> None:
+        """Offers the entries that were up to date here, and of which the primary has another version."""
+        ownership = self._ownership
+        copies: list[Change] = []
+        async for part in Steps(self._scheduler, "merge", chunks(keys)):
+            copies += [
+                each
+                for each in merging.entries_of(self._shard, part)
+                if each.version < ownership.stale_below
+                and self._is_volatile(each.key)
+                and self._node_id in holders_of(each.key)
+            ]
+        async for batch, _ in Steps(self._scheduler, "merge", batches(copies)):
+            if not self._are_wanted(kind):
+                return
+            for primary, changes in self._by_primary(batch).items():
+                offered, versions = keys_and_versions(changes)
+                differing = set(await self._transfer.differing(primary, offered, versions, ownership.term))
+                await self._offer([each for each in changes if each.key in differing], kind)
+
+    def _are_wanted(self, kind: OfferKind) -> bool:
+        """Whether the members still have the list by which they judge such copies."""
+        current = self._ownership.configuration
+        if kind is OfferKind.COPIES:
+            return current.may_be_split
+        return current.given_up is not None and self._node_id in current.given_up.processes
 
     async def _offer(self, changes: Iterable[Change], kind: OfferKind) -> None:
         async for batch, size in Steps(self._scheduler, "merge", batches(changes)):
@@ -386,6 +422,8 @@ class Reconciliation:
                 verdict = self._judge_foreign(key, ours, theirs, discarded)
             elif kind is OfferKind.COPIES:
                 verdict = self._judge_copy(key, ours, theirs)
+            elif kind is OfferKind.LAST_COPIES:
+                verdict = self._judge_last_copy(key, ours)
             elif kind is not OfferKind.WRITES and kind is not OfferKind.LINKED:
                 assert_never(kind)
             elif self._is_volatile(key):
@@ -414,7 +452,9 @@ class Reconciliation:
         if verdict is _Verdict.STAY_MISSING:
             change = self._confirm_missing(key)
         else:
-            is_taken = verdict is _Verdict.TAKE and not self._is_invalidated(key, ours, theirs, is_fork)
+            # The list of a last copy's key ends if an invalidation is forgotten.
+            may_forget = is_fork and kind is not OfferKind.LAST_COPIES
+            is_taken = verdict is _Verdict.TAKE and not self._is_invalidated(key, ours, theirs, may_forget)
             change = self._replace(key, theirs if is_taken else None, is_fork)
         if is_plain and self._forked.is_listing:
             change.mark_replacing()
@@ -448,6 +488,12 @@ class Reconciliation:
             return _Verdict.TAKE
         return _Verdict.TAKE if ours is None and self._may_add(key) else _Verdict.KEEP
 
+    def _judge_last_copy(self, key: str, ours: Entry | None) -> _Verdict:
+        """Decides on an entry of a node that was given up as the key's last holder."""
+        is_missing = ours is None and not self._shard.loading.leased_version(key)
+        is_untouched = is_missing and self._is_volatile(key) and self._given_up.lacks(key)
+        return _Verdict.TAKE if is_untouched else _Verdict.KEEP
+
     def _may_add(self, key: str, written: Entry | None = None) -> bool:
         """Whether this side has had no later write of a missing key. `written` is the other side's write."""
         if self._shard.loading.leased_version(key):
@@ -477,12 +523,12 @@ class Reconciliation:
             return _Verdict.KEEP
         return _Verdict.TAKE
 
-    def _is_invalidated(self, key: str, ours: Entry | None, theirs: Entry, is_fork: bool) -> bool:
+    def _is_invalidated(self, key: str, ours: Entry | None, theirs: Entry, may_forget: bool) -> bool:
         """Whether a range tombstone covers the offered entry, or one that is forgotten may have."""
         range_tombstones, written = self._shard.range_tombstones, self._written(key, theirs)
         forgotten = range_tombstones.forgotten_for(key, theirs.tags)
         is_next_version = ours is not None and theirs.source_version == ours.version
-        if not is_fork or is_next_version or forgotten < self._ownership.configuration.listed_since:
+        if not may_forget or is_next_version or forgotten < self._ownership.configuration.listed_since:
             forgotten = 0  # The other side has applied it, or the entry here has survived it.
         return max(range_tombstones.above(key, theirs.tags), forgotten) >= written
 

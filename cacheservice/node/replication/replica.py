@@ -109,6 +109,8 @@ class Replica:
                     self._make_room(key, size, is_hot=True)
         if self._replicator.forked.is_listing:
             self._replicator.forked.received(changes)
+        if self._replicator.given_up.is_listing:
+            self._replicator.given_up.add(changes)
         self.observer.received(sender, changes)
         self._shard.unconfirmed.release(sender, changes)
         if disk.refuses(keys):

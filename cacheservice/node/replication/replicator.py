@@ -28,6 +28,7 @@ from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.replication.forked_writes import ForkedWrites
+from cacheservice.node.replication.given_up_writes import GivenUpWrites
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.replication.takeover import Acks, Takeover
 from cacheservice.node.replication.window import Window
@@ -119,6 +120,7 @@ class Replicator:
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.missed = MissedKeys(node_id, scheduler, budgets, shard.completions, ownership)
         self.forked = ForkedWrites(shard, namespaces, budgets, clock, ownership)
+        self.given_up = GivenUpWrites(shard, budgets, clock, ownership)
         self.in_flight = InFlight()
         self.window = window
         self.refusals = Refusals(
@@ -239,6 +241,8 @@ class Replicator:
         """Sends a write's changes to their replicas, and adds a hint for each key with an excluded owner."""
         if write.is_listed or self._ownership.is_minority:
             self.forked.sending(write.original, write.began)
+        if self.given_up.is_listing:
+            self.given_up.add(write.original)
         delivery = write.delivery = ValueDelivery()
         by_node: dict[str, list[int]] = {}
         grouped: dict[str, list[int]] = {}

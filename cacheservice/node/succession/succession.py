@@ -28,6 +28,8 @@ participants have accepted it (agreement.py). These are all the rules, in the wo
 6. Only an operator gives up a missing disk with journaled or strict entries, even if its node is back with
    another. Keys that have lost their up-to-date disks are merged once all `Placement.holders` are present.
 7. While rebalancing is delayed for absent nodes, volatile keys keep their placement (delayed_rebalancing.py).
+8. If a silent node is given up with the only copies of volatile keys, the members list which of these they
+   write. The node brings the other entries back when it returns (given_up.py).
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
@@ -54,6 +56,7 @@ from cacheservice.node.cluster.configuration import (
     Progress,
     RebalancingDelay,
     Status,
+    Successors,
     Voters,
     copies_in,
     covering,
@@ -67,6 +70,7 @@ from cacheservice.node.succession.delayed_rebalancing import (
     with_entries_of,
 )
 from cacheservice.node.succession.flushes import next_flushes
+from cacheservice.node.succession.given_up import next_given_up, next_successors
 from cacheservice.node.succession.lagging import (
     are_missed_keys_listed,
     has_handed_off,
@@ -248,7 +252,7 @@ def choose_participants(survey: Survey, proposer: str = "") -> frozenset[str]:
     chosen = {
         node_id
         for node_id, status in statuses.items()
-        if status.ring_member is not None or (status.is_leaving and node_id in latest.records)
+        if status.ring_member is not None or (status.is_leaving and latest.needs(node_id))
     }
     while cuts := [(one, other) for one in chosen for other in statuses[one].unreachable & chosen]:
         counts = Counter(node_id for cut in cuts for node_id in cut)
@@ -298,7 +302,8 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
             for guarantee, placed in each.placements.items()
         }
         handoff = each.handoff, each.is_moving, each.lagging
-        return each.records, handoff, each.rebalancing_delay, each.unsent_to, quorums
+        given_up = each.given_up and each.given_up.processes
+        return each.records, handoff, each.rebalancing_delay, each.unsent_to, given_up, quorums
 
     return not after.begins_flush and outline(before) == outline(after)
 
@@ -376,7 +381,7 @@ class _Succession:
         if next_ is None:
             return None
         delay = None if merge.losers else self._rebalancing_delay(next_, quorums[Guarantee.VOLATILE])
-        next_ = replace(next_, rebalancing_delay=delay)
+        next_ = self._with_given_up(replace(next_, rebalancing_delay=delay), merge)
         next_ = replace(next_, lagging=self._lagging(next_))
         if merge.losers or self._needs_handoff(next_):
             next_ = self._with_handoff(next_, keeps_hints=not merge.losers and self._keeps_hints(next_))
@@ -449,6 +454,16 @@ class _Succession:
         if found is None or found.since == survey.expired_delay:
             return None
         return found if survey.forgotten.isdisjoint(found.absent_nodes) else None
+
+    def _with_given_up(self, draft: Configuration, merge: _Merge) -> Configuration:
+        if merge.drops_volatile:
+            return replace(draft, given_up=None, successors=Successors())
+        last, present, with_lists = self._last, self._present, self._with_lists() - merge.losers
+        given_up = next_given_up(
+            last, draft, present, with_lists, self._survey.stopped, self._survey.forgotten
+        )
+        draft = replace(draft, given_up=given_up)
+        return replace(draft, successors=next_successors(last, draft, present, with_lists))
 
     def _lagging(self, draft: Configuration) -> frozenset[str]:
         """Returns the nodes that have lagged so far, and those whose membership is or was interrupted."""
@@ -781,10 +796,14 @@ class _Succession:
             return rank, _Standing.REJOINED if records[node_id].joined == self._term else _Standing.UNBROKEN
 
         ranks = dense_ranks({each: standing(each) for each in placed.ranks})
-        # A temporary replica's files may have entries from an earlier rebalancing delay.
-        temporary_replicas = (
-            placed.temporary_replicas if guarantee is Guarantee.VOLATILE and not self._is_cold else ()
+        # Unless they are final, a temporary replica's files may have entries from an earlier delay.
+        restarted = {each.node_id for each in placed.temporary_replicas} & disks.keys() - self._running
+        is_kept = guarantee is Guarantee.VOLATILE and all(
+            status.has_own_state(each) and status.vote.accepted.term >= placed.majority_term
+            for each, status in self._present.items()
+            if each in restarted
         )
+        temporary_replicas = placed.temporary_replicas if is_kept else ()
         holders = self._holders(guarantee, placed)
         return replace(
             placed, disks=disks, ranks=ranks, holders=holders, temporary_replicas=temporary_replicas
@@ -863,6 +882,8 @@ class _Succession:
                 )
         records = {node_id: record for node_id, record in records.items() if node_id in needed}
         next_ = replace(next_, records=records, placements=live, is_moving=False)
+        if not next_.volatile.has_lost_keys():
+            next_ = replace(next_, successors=Successors())
         if next_.delays_rebalancing and records.keys() != staying.keys():  # A node has to drain after all.
             return self._with_handoff(replace(next_, rebalancing_delay=None), keeps_hints=False)
         return next_
@@ -947,11 +968,6 @@ def _has_diverged(status: Status, winners: Mapping[Guarantee, Placement]) -> boo
     return any(own[each].diverged_at(winner) for each, winner in winners.items() if each in own)
 
 
-def _has_own_state(node_id: str, status: Status) -> bool:
-    """Whether the node is a member of its accepted term, and is still running or has stopped in order."""
-    return status.vote.accepted.joined(node_id, status.process) > 0 or status.continues(node_id)
-
-
 def _can_offer(node_id: str, status: Status, winner: Placement) -> bool:
     """Whether the node's side has served apart from the winner, and has listed all that it wrote."""
     accepted = status.vote.accepted
@@ -961,20 +977,20 @@ def _can_offer(node_id: str, status: Status, winner: Placement) -> bool:
 
 
 def _has_unlisted_majority(node_id: str, status: Status, winner: Placement) -> bool:
-    """Whether the node `_has_own_state`, and its side had a majority whose writes the winner lacks."""
+    """Whether the node `has_own_state`, and its side had a majority whose writes the winner lacks."""
     # Only a minority lists the keys that it writes, so these writes cannot be merged.
     _, accepted, is_committed = status.vote
-    return is_committed and _has_own_state(node_id, status) and winner.has_missed(accepted.volatile)
+    return is_committed and status.has_own_state(node_id) and winner.has_missed(accepted.volatile)
 
 
 def _has_incomplete_list(node_id: str, status: Status, winner: Placement) -> bool:
-    """Whether the node `_has_own_state`, and its side has written keys that it cannot offer to the winner.
+    """Whether the node `has_own_state`, and its side has written keys that it cannot offer to the winner.
 
     A side without a majority lists its keys in memory, and in its final snapshots. The list is incomplete if
     it overflowed, or if the side lost a member, which begins another fork.
     """
     accepted = status.vote.accepted
-    since = accepted.volatile.diverged_at(winner) if _has_own_state(node_id, status) else 0
+    since = accepted.volatile.diverged_at(winner) if status.has_own_state(node_id) else 0
     return (since > 0 and status.progress.dropped_forked_keys) or (
         since > SEPARATELY_FOUNDED and since != accepted.volatile.forks[-1]
     )

@@ -396,6 +396,126 @@ class Reservation(_message.Message):
 Global___Reservation: _TypeAlias = Reservation  # noqa: Y015
 
 @_typing.final
+class GivenUp(_message.Message):
+    """The silent nodes that were given up with the only copies of some volatile keys."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ProcessesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class UnreportedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    PLACEMENTS_FIELD_NUMBER: _builtins.int
+    PROCESSES_FIELD_NUMBER: _builtins.int
+    WRITTEN_FIELD_NUMBER: _builtins.int
+    UNREPORTED_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """The first_version of the term in which the first one was."""
+    written: _builtins.bytes
+    """Those of the keys that were written in earlier terms, as ascending big-endian numbers of 64 bits. Each has the low
+    12 bits of the namespace's XXH3, and then the low 48 bits of the key's, or zeros for all keys of the namespace.
+    """
+    @_builtins.property
+    def placements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Placement]:
+        """The placement of each term that gave some up, with only their disks; at most 16."""
+
+    @_builtins.property
+    def processes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The last MemberRecord.process of each of them that may yet offer its entries."""
+
+    @_builtins.property
+    def unreported(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The excluded nodes without whose writes that list is incomplete, each with its last term as a member."""
+
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        placements: _abc.Iterable[Global___Placement] | None = ...,
+        processes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        written: _builtins.bytes = ...,
+        unreported: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["placements", b"placements", "processes", b"processes", "unreported", b"unreported", "version", b"version", "written", b"written"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GivenUp: _TypeAlias = GivenUp  # noqa: Y015
+
+@_typing.final
+class Successors(_message.Message):
+    """The nodes that hold the keys of a GivenUp node, until a handoff has given these new owners."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SINCE_FIELD_NUMBER: _builtins.int
+    RING_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    since: _builtins.int
+    """The first_version of the term that has named them."""
+    @_builtins.property
+    def ring(self) -> _containers.RepeatedCompositeFieldContainer[Global___RingMember]:
+        """The target ring of that term."""
+
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Its nodes that have been members ever since."""
+
+    def __init__(
+        self,
+        *,
+        since: _builtins.int = ...,
+        ring: _abc.Iterable[Global___RingMember] | None = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_ids", b"node_ids", "ring", b"ring", "since", b"since"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Successors: _TypeAlias = Successors  # noqa: Y015
+
+@_typing.final
 class Holder(_message.Message):
     """A data directory that may have acknowledged writes. A node can have had several."""
 
@@ -553,6 +673,8 @@ class Configuration(_message.Message):
     RESERVATION_FIELD_NUMBER: _builtins.int
     PARTIAL_AFTER_FIELD_NUMBER: _builtins.int
     SCANNED_FIELD_NUMBER: _builtins.int
+    GIVEN_UP_FIELD_NUMBER: _builtins.int
+    SUCCESSORS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
     first_version: _builtins.int
@@ -607,6 +729,14 @@ class Configuration(_message.Message):
     def scanned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 32 key prefixes that cover those which the members have reported in `scanned`."""
 
+    @_builtins.property
+    def given_up(self) -> Global___GivenUp:
+        """Absent unless the members list their writes for nodes that they have given up."""
+
+    @_builtins.property
+    def successors(self) -> Global___Successors:
+        """Absent unless a handoff has yet to give the keys of such nodes new owners."""
+
     def __init__(
         self,
         *,
@@ -628,10 +758,12 @@ class Configuration(_message.Message):
         reservation: Global___Reservation | None = ...,
         partial_after: _builtins.int = ...,
         scanned: _abc.Iterable[_builtins.str] | None = ...,
+        given_up: Global___GivenUp | None = ...,
+        successors: Global___Successors | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["reservation", b"reservation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "reservation", b"reservation", "successors", b"successors"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "scanned", b"scanned", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "scanned", b"scanned", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -790,6 +922,9 @@ class NodeStatus(_message.Message):
     SCANNED_FIELD_NUMBER: _builtins.int
     RETENTION_DIGEST_FIELD_NUMBER: _builtins.int
     AWAITED_FIELD_NUMBER: _builtins.int
+    KNOWS_GIVEN_UP_FIELD_NUMBER: _builtins.int
+    DISCARDED_LIST_FIELD_NUMBER: _builtins.int
+    WRITTEN_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
     disk: _builtins.int
@@ -842,6 +977,12 @@ class NodeStatus(_message.Message):
     """A checksum of the namespaces whose entries a partial handoff moves; 0 from a version that does not send it.
     Rebalancing is not delayed while the nodes' checksums differ.
     """
+    knows_given_up: _builtins.bool
+    """False from a version that ignores Configuration.given_up and Configuration.successors."""
+    discarded_list: _builtins.int
+    """The GivenUp.version whose list it has discarded, or 0."""
+    written: _builtins.bytes
+    """Its part of GivenUp.written. It is sent only between two terms."""
     @_builtins.property
     def ring_member(self) -> Global___RingMember:
         """How it asks to be in the ring; absent while it starts or leaves."""
@@ -952,10 +1093,13 @@ class NodeStatus(_message.Message):
         scanned: _abc.Iterable[_builtins.str] | None = ...,
         retention_digest: _builtins.int = ...,
         awaited: _abc.Iterable[_builtins.str] | None = ...,
+        knows_given_up: _builtins.bool = ...,
+        discarded_list: _builtins.int = ...,
+        written: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "moves_with", b"moves_with", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "moves_with", b"moves_with", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

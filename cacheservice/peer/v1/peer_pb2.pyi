@@ -1675,12 +1675,15 @@ class OfferRequest(_message.Message):
     ADDS_FIELD_NUMBER: _builtins.int
     ARE_COPIES_FIELD_NUMBER: _builtins.int
     ARE_LINKED_FIELD_NUMBER: _builtins.int
+    ARE_LAST_COPIES_FIELD_NUMBER: _builtins.int
     adds: _builtins.bool
     """True: they come from a separately founded cluster, and count even for keys that the receiver lacks."""
     are_copies: _builtins.bool
     """True: they are not writes, but entries of which the receiver's side may have had no copy."""
     are_linked: _builtins.bool
     """True: transactions have linked these keys. The edits count only if all the keys get the offered states."""
+    are_last_copies: _builtins.bool
+    """True: the sender was given up as the last holder of these keys. Implies are_copies."""
     @_builtins.property
     def copies(self) -> Global___Copies:
         """At most 10,000. A negative entry stands for a deletion. One with a source_version is an edit of that version."""
@@ -1692,10 +1695,11 @@ class OfferRequest(_message.Message):
         adds: _builtins.bool = ...,
         are_copies: _builtins.bool = ...,
         are_linked: _builtins.bool = ...,
+        are_last_copies: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds", b"adds", "are_copies", b"are_copies", "are_linked", b"are_linked", "copies", b"copies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adds", b"adds", "are_copies", b"are_copies", "are_last_copies", b"are_last_copies", "are_linked", b"are_linked", "copies", b"copies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

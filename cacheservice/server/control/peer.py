@@ -186,6 +186,7 @@ class PeerServicer:
         changes = replication.from_proto(offer.copies, sent_at, self._exchange.replica_bounds)
         kind = OfferKind.FOREIGN if offer.adds else OfferKind.COPIES if offer.are_copies else OfferKind.WRITES
         kind = OfferKind.LINKED if offer.are_linked else kind
+        kind = OfferKind.LAST_COPIES if offer.are_last_copies else kind
         await self._node.accept_offers(list(filter(None, changes)), kind=kind, timeout_ms=left_ms)
         return _Response()
 

@@ -103,7 +103,14 @@ def test_the_keys_that_were_read_most_are_in_the_closing_record(tmp_path: Path) 
     reader.close()
 
 
-@pytest.mark.parametrize("writes", [None, SavedWrites(pack_rows([("grün", bytes(29))]), has_gap=True)])
+@pytest.mark.parametrize(
+    "writes",
+    [
+        None,
+        SavedWrites(pack_rows([("grün", bytes(29))]), has_gap=True),
+        SavedWrites(pack_rows([]), False, bytes(range(248, 256))),
+    ],
+)
 def test_the_keys_written_without_a_majority_round_trip(tmp_path: Path, writes: SavedWrites | None) -> None:
     writer = SnapshotWriter(tmp_path / "some.snapshot")
     writer.finish("cluster", "n1", TAKEN, CLOCK, writes=writes)

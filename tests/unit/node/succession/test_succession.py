@@ -14,11 +14,13 @@ from cacheservice.errors import InvalidArgument
 from cacheservice.node.agreement.joining import foreign_nodes
 from cacheservice.node.cluster.configuration import (
     Configuration,
+    GivenUp,
     Lifeline,
     Message,
     Progress,
     Status,
     Step,
+    Successors,
     Vote,
 )
 from cacheservice.node.cluster.ownership import Layout
@@ -307,6 +309,14 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
         request = codec.message_to_proto(message)
         codec._recent.clear()
         assert codec.message_from_proto(request) == message
+
+
+def test_the_nodes_that_were_given_up_survive_the_wire() -> None:
+    first = Nodes("abc").first
+    given_up = GivenUp(7, (first.volatile,), {"a": 3}, bytes(range(16)), {"b": 2})
+    proposal = replace(first, given_up=given_up, successors=Successors(7, first.target, frozenset("bc")))
+    vote = Vote(proposal.term, proposal)
+    assert codec.vote_from_bytes(codec.vote_to_bytes(vote)) == vote
 
 
 @pytest.mark.parametrize("packed", [b"no frame", zstandard.compress(b"\xff"), zstandard.compress(bytes(101))])

@@ -1,0 +1,32 @@
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.node.cluster.fingerprints import bounded, fingerprint_of, has, packed, unpacked, wildcard_of
+
+KEYS = st.builds("{}{}".format, st.sampled_from(["", "a:", "b:", "c:"]), st.integers(0, 50))
+
+
+def may_have(data: bytes, key: str) -> bool:
+    return has(data, fingerprint_of(key)) or has(data, wildcard_of(key))
+
+
+@given(st.lists(st.sets(KEYS)), st.integers(0, 40))
+def test_a_bounded_set_loses_no_key(parts: list[set[str]], limit: int) -> None:
+    data = b""
+    for part in parts:
+        data = packed(bounded(unpacked(data).union(map(fingerprint_of, part)), limit))
+        assert len(unpacked(data)) <= max(limit, 4)
+    assert all(may_have(data, key) for part in parts for key in part)
+
+
+def test_only_the_largest_namespace_becomes_a_wildcard() -> None:
+    keys = [f"page:{number}" for number in range(20)] + [f"job:{number}" for number in range(5)]
+    data = packed(bounded(set(map(fingerprint_of, keys)), 10))
+    assert may_have(data, "page:other")
+    assert not may_have(data, "job:other")
+
+
+def test_fingerprints_do_not_change() -> None:
+    assert fingerprint_of("job:1") == 0x0DD9B22C9A1B3C39
