@@ -45,8 +45,11 @@ _log = logging.getLogger(__name__)
 _UNLIMITED = 1 << 60
 """Memory limits of at least this size mean "unlimited": cgroup v1 reports nearly 2^63 if no limit is set."""
 
-_STOP_SLACK_SECONDS = 15.0
-"""Time in addition to drain_seconds that a node may take to leave the cluster and finish its requests."""
+_STOP_SLACK_SECONDS = 28.0
+"""Time in addition to drain_seconds that a node may take for its final snapshot, and to finish its requests.
+
+It is below the 30 s that the manifests and the systemd unit allow.
+"""
 
 
 def serve(**flags: str | None) -> None:

@@ -149,6 +149,8 @@ class OutdatedEntries:
         is_final = folder.manifest.content.is_final and (found is None or found.is_closed)
         self.doubt = "" if is_allowed or is_final else doubt
         """Why all entries without `journal = "write"` count as outdated; "" if they do not."""
+        self.is_closed = found is not None and found.is_closed and not doubt
+        """Whether an orderly stop has recorded all changes since the snapshot."""
         has_changes = found is not None and found.has_changes
         self.continues_log = not doubt and (has_changes or not is_final)
         self.content = found if found is not None and self.continues_log else _empty(number, config)

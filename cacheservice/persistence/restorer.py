@@ -105,11 +105,13 @@ class RecoveryFiles:
             return self.snapshot.footer.taken
         return self.journals[0].header.taken if self.journals else None
 
-    def may_resume(self, recovery: Recovery) -> bool:
+    def may_resume(self, recovery: Recovery, outdated: OutdatedEntries) -> bool:
         """See `Recovery.may_resume`. False without a snapshot, or for a backup."""
         if self.snapshot is None or self._folder.is_from_elsewhere(self.snapshot.path):
             return False
-        return recovery.may_resume(self.snapshot.footer.version, self.snapshot.footer.wall_ms)
+        footer, stopped = self.snapshot.footer, self._folder.manifest.content.clock
+        closed_wall_ms = stopped.wall_ms if stopped is not None and outdated.is_closed else 0
+        return recovery.may_resume(footer.version, footer.wall_ms, closed_wall_ms)
 
     @property
     def paths(self) -> list[Path]:
@@ -433,7 +435,7 @@ class Restorer:
         latest = found.latest_time
         if latest is None:
             return False
-        self._resumes = found.may_resume(recovery) and not outdated.has_other_modes
+        self._resumes = found.may_resume(recovery, outdated) and not outdated.has_other_modes
         if recovery.stage is Stage.RUNNING and not self._resumes:
             outdated.content.snapshot.current.add_all()
         is_superseded = outdated.content.snapshot.current.has_all

@@ -83,6 +83,29 @@ def test_nodes_that_restart_bring_back_what_a_paused_one_has_missed(tmp_path: Pa
         assert found == entries(b"old", "kept") | entries(b"new", "replaced", "added", "apart")
 
 
+def test_nodes_whose_drains_run_out_of_time_bring_their_entries_back(tmp_path: Path) -> None:
+    values = {key: os.urandom(1_000) for key in list(VALUES)[:600]}
+    deleted, replaced = list(values)[::10], dict.fromkeys(list(values)[1::10], b"new")
+    flags = "--data-dir", str(tmp_path / "data"), "--drain-seconds", "1", "--handoff-rate", "64KiB"
+    with settled(ProcessCluster(3, *flags, folder=tmp_path)) as cluster:
+        staying, *stopping = cluster.nodes
+        with SyncClient(staying.address, timeout=30, routing="proxy") as client:
+            client.set_many(values)
+            for node in stopping:
+                node.signal(signal.SIGTERM)
+            assert [node.wait() for node in stopping] == [0, 0]
+            assert len(client.get_many(list(values))) < len(values)
+            client.delete_many(deleted)
+            client.set_many(replaced)
+            client.invalidate_prefix("key:14")
+            for node in stopping:
+                node.restart(wait=False)
+            wait_settled(cluster.nodes)
+            found = client.get_many(list(values))
+        gone = {*deleted, *(key for key in values if key.startswith("key:14"))}
+        assert found == {key: value for key, value in (values | replaced).items() if key not in gone}
+
+
 @pytest.mark.parametrize("fault", ["unwritable folder", "damaged file of a worker"])
 def test_a_node_that_cannot_use_its_files_says_so_and_exits(tmp_path: Path, fault: str) -> None:
     folder = tmp_path / "data" / ("n1-w0" if "worker" in fault else "n1")

@@ -58,6 +58,8 @@ class SavedSnapshot:
     version: int
     reading: Reading
     writes: SavedWrites | None
+    closed_wall_ms: int = 0
+    """When an orderly stop has closed the write-intent log, if no process has run since."""
 
 
 @dataclass(slots=True)
@@ -140,6 +142,15 @@ class Disks:
             snapshot.blocks[:] = [(*each[:3], filtered(each[1], each[3])) for each in snapshot.blocks]
         for journal in self.journals.get(node_id, ()):
             journal.blocks[:] = [(kind, filtered(kind, rows)) for kind, rows in journal.blocks]
+
+    def close(self, node: Node) -> None:
+        """As the write-intent log of a node that stops in order, and has served until now."""
+        node_id, shard, awaits_disk = node.node_id, node.shard, node.namespaces.awaits_disk
+        if node_id in self.snapshots:
+            self.outdate(
+                node_id, lambda key, version: awaits_disk(key) or shard.stored_version(key) == version
+            )
+            self.snapshots[node_id] = replace(self.snapshots[node_id], closed_wall_ms=node.clock.wall_ms())
 
     def vote_storage(self, node_id: str, namespaces: Namespaces) -> VoteStorage | None:
         async def save(vote: Vote) -> bool:
@@ -238,8 +249,11 @@ class Disks:
             return "starts without a disk"
         recovery = Recovery(node, clock, members, is_final=node_id in self._final)
         await recovery.poll()
-        is_whole = node_id in self.snapshots and node_id not in self._gaps
-        resumes = is_whole and recovery.may_resume(self.snapshots[node_id].version, self.snapshot_ms(node_id))
+        resumes = False
+        if snapshot := self.snapshots.get(node_id):
+            resumes = node_id not in self._gaps and recovery.may_resume(
+                snapshot.version, snapshot.taken.wall_ms, snapshot.closed_wall_ms
+            )
         if disk_clock.file_times:
             taken = disk_clock.file_times[0]
             for dictionary in self.snapshots[node_id].dictionaries if node_id in self.snapshots else ():
@@ -256,6 +270,8 @@ class Disks:
         recovered = Recovered(restored, uncertain_ms=disk_clock.uncertain_ms)
         await recovery.finish(recovered, WAIT_SECONDS * 1_000, resumes=resumes, final=final)
         self._final.discard(node_id)
+        if snapshot is not None:
+            self.snapshots[node_id] = replace(snapshot, closed_wall_ms=0)
         now = SnapshotTime.of(clock)
         self._started[node_id] = disk_clock.at(now)
         if node.shard.namespaces.strictest_journal():

@@ -17,7 +17,7 @@ from cacheservice.node.node import Node
 from cacheservice.node.operations import Change, Get, Set
 from cacheservice.node.shard import merging
 from cacheservice.util.steps import chunks
-from tests.simulation.absences import ITEMS, NAMESPACES, RESTART_SECONDS, RETAINED, Site, on_site
+from tests.simulation.absences import ENTRIES, ITEMS, NAMESPACES, RESTART_SECONDS, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.restarts import TIMEOUT_MS
 from tests.simulation.scans import pages
@@ -337,9 +337,20 @@ def test_no_value_returns_whatever_is_done_to_full_nodes(seed: int) -> None:
                 await visitors.stay(3)
                 await site.change()
 
-        steps = [change_settings, scale, restart_under_load, restart_during_pause]
+        async def stop_out_of_time() -> None:
+            stated, world.stated_entries = world.stated_entries, ENTRIES
+            stopping = random.sample(sorted(world.nodes), random.randrange(1, len(world.nodes)))
+            await asyncio.gather(*(world.drain(world.nodes[each], random.uniform(1, 3)) for each in stopping))
+            world.stated_entries = stated
+            for node_id in stopping:
+                await site.change()
+                await visitors.stay(random.choice((0, 1, 4)))
+                world.start(node_id)
+                await asyncio.sleep(random.choice((0, 0.5)))
+
+        steps = [change_settings, scale, restart_under_load, restart_during_pause, stop_out_of_time]
         deleted: list[str] = []
-        for step in random.sample([*steps, scale, random.choice(steps)], 6):
+        for step in random.sample([*steps, scale, random.choice(steps)], 7):
             # A newer value would replace a stray copy, so the deleted keys stay deleted through this step.
             await site.write([key for key in ITEMS + RETAINED if key not in deleted])
             await visitors.fill()

@@ -11,7 +11,7 @@ import pytest
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.namespaces import NamespacePolicy
 from cacheservice.node.operations import Get, Increment, Set
-from tests.simulation.absences import ENTRIES, ITEMS, NAMESPACES, Site, on_site
+from tests.simulation.absences import ITEMS, NAMESPACES, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.restarts import TIMEOUT_MS, read
 from tests.simulation.rounds import (
@@ -365,23 +365,6 @@ def test_a_side_that_cannot_lose_keeps_its_writes_and_flushes_older_entries(reas
         await check(site, may_miss=[key for key in site.allowed if ":b:" not in key and key not in CARTS])
 
     on_site(story)
-
-
-@pytest.mark.parametrize(("nodes", "stopping"), [(3, ["n3"]), (3, ["n2", "n3"]), (5, ["n4", "n5"])])
-def test_stops_that_run_out_of_time_lose_only_default_entries_that_no_other_node_has(
-    nodes: int, stopping: Sequence[str]
-) -> None:
-    async def story(site: Site) -> None:
-        await prepare(site)
-        site.world.stated_entries, site.world.restart_ms = ENTRIES, 0
-        ring = site.host.node.ring
-        await stop(site, stopping, seconds=3)
-        await change(site, "a", "n1")
-        await start(site, stopping)
-        only_theirs = [key for key in site.allowed if {*ring.owners(key, 2)} <= {*stopping}]
-        await check(site, may_miss=[key for key in only_theirs if key not in CARTS])
-
-    on_site(story, nodes)
 
 
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 10))])

@@ -354,6 +354,7 @@ class Agreement:
             restart_ms=self.restart_ms,
             resumed_process=self.recovered.resumed_process,
             awaited=self.recovered.awaited if is_waiting else frozenset(),
+            lists_after_drain=True,
             away_ms=self.absences.away_ms(),
             view_digest=self._peers.view.digest,
             moves_with=self._siblings.awaited(self._peers.view, self._clock.now_ms()),

@@ -386,7 +386,7 @@ class Handoff:
             self._check(term)
             for key in keys:
                 holders = self._ownership.holders(key)
-                if holders.absent_node == self._node_id:
+                if self._node_id in holders.absent_nodes:
                     for node_id in dict.fromkeys([primary, *holders.targets]):
                         lacking.setdefault(node_id, []).append(key)
                 elif self._shard.version(key) == versions[key]:
@@ -494,7 +494,7 @@ class Handoff:
                 self._check(term)
                 for key in self._moving(part):
                     holders = self._ownership.holders(key)
-                    if holders.absent_node and not (holders.in_sync or self._missed.may_have(key)):
+                    if holders.absent_nodes and not (holders.in_sync or self._missed.may_have(key)):
                         continue  # Its absence here must not remove the entry that the absent node has.
                     for target in holders.targets if holders.primary == self._node_id else ():
                         if target != self._node_id and target not in holders.after_hints:

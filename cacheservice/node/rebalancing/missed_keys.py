@@ -40,7 +40,7 @@ class MissedKeys:
         self._ownership = ownership
 
     def written(self, key: str, holders: Holders) -> None:
-        if holders.absent_node and holders.absent_node != self._node_id:
+        if holders.absent_nodes and holders.absent_nodes != [self._node_id]:
             self.keys.add(key)
 
     def may_have(self, key: str) -> bool:
@@ -68,7 +68,7 @@ class MissedKeys:
             # Absent nodes that return also get the results for retries, which are in no snapshot. After a
             # loss, the state that travels with them could be the absence of an entry that only the absent
             # node has.
-            is_return = delay.is_replicated and not delay.lost
+            is_return = delay.is_replicated and current.delays_rebalancing
             retried = list(self._completions.histories) if is_return else []
             self._rest = chunks(chain(self.keys, retried))
             self.delivered(self.undelivered)
@@ -93,14 +93,17 @@ class MissedKeys:
 
     def is_due(self, key: str) -> bool:
         """Whether this node must have the key's state sent to a returned node, or to temporary replicas."""
-        delay, holders = self._ownership.configuration.rebalancing_delay, self._ownership.holders(key)
-        if delay is None or not holders.absent_node:
+        current, holders = self._ownership.configuration, self._ownership.holders(key)
+        delay = current.rebalancing_delay
+        if delay is None or not holders.absent_nodes:
             return False
         # After a loss, the key may have a primary that has not seen all its writes.
-        if holders.primary != self._node_id and not delay.lost:
+        if holders.primary != self._node_id and current.delays_rebalancing:
             return False
-        is_behind = holders.absent_node in holders.replicas and holders.absent_node not in holders.in_sync
-        return is_behind or not delay.is_replicated
+        returned = [
+            each for each in holders.absent_nodes if each == holders.primary or each in holders.replicas
+        ]
+        return not (delay.is_replicated and all(each in holders.in_sync for each in returned))
 
     def delivered(self, keys: list[str]) -> None:
         """Goes on to the next keys, if `keys` are still the `undelivered` ones."""

@@ -31,7 +31,7 @@ class PendingHints:
     def concerned(self, key: str) -> frozenset[str]:
         """Returns this node, and all owners of the key, present or not."""
         holders = self._ownership.holders(key)
-        return holders.excluded.union(holders.owners, (self._node_id, holders.absent_node or self._node_id))
+        return holders.excluded.union(holders.owners, holders.absent_nodes, (self._node_id,))
 
     def add_for(self, recipients: frozenset[str], key: str) -> None:
         hints = self.by_recipients.get(recipients) or Hints(self._budget)

@@ -175,7 +175,7 @@ def add_by_heir(shard: Shard, ownership: Ownership, keys: list[str], by_heir: di
     """Adds the keys that this node serves, and that a partial handoff leaves, to their heirs' lists."""
     for key in keys:
         holders = ownership.holders(key)
-        is_leaving = holders.primary == shard.node_id == holders.absent_node
+        is_leaving = holders.primary == shard.node_id and shard.node_id in holders.absent_nodes
         if is_leaving and holders.heir and not shard.namespaces.of(key).is_retained:
             by_heir.setdefault(holders.heir, []).append(key)
 

@@ -7,6 +7,9 @@ So before a scan's last page, each member *prunes*: it drops its orphans with th
 after the listing, because an entry may be evicted just before its page. A node that is out learns the
 prefixes from the term that admits it, and prunes before it counts as up to date.
 
+A node that has left before the end of its drain may have the only copies of noeviction entries too, which no
+scan lists. So while it is awaited, these are pruned like evictable ones.
+
 Redis sends each eviction to its replicas instead. That costs on every write, and would not suffice here: a
 replica that takes over for a while has evicted entries which the absent primary still has.
 """
@@ -21,6 +24,7 @@ from cacheservice.errors import NotReady
 from cacheservice.node.cluster.configuration import Configuration, covering
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.rebalancing.in_flight import InFlight
 from cacheservice.node.rebalancing.plan import add_by_primary
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, TIMEOUT_MS
@@ -47,6 +51,7 @@ class Orphans:
         self,
         node_id: str,
         shard: Shard,
+        namespaces: Namespaces,
         scheduler: Scheduler,
         clock: Clock,
         ownership: Ownership,
@@ -63,6 +68,7 @@ class Orphans:
         """The prefixes that were scanned while this node was out, until it has pruned them."""
         self._position = self._joined = 0
         self._shard = shard
+        self._namespaces = namespaces
         self._node_id = node_id
         self._scheduler = scheduler
         self._clock = clock
@@ -81,16 +87,24 @@ class Orphans:
             self.due, self._position, self._joined = covering([*self.due, *current.scanned]), 0, joined
 
     def may_exist(self, prefix: str) -> bool:
-        """Whether entries with the prefix can be evicted."""
-        return ":" not in prefix or self._shard.part(prefix).evicts
+        """Whether a primary can lack entries with the prefix that another node has."""
+        return ":" not in prefix or self._shard.part(prefix).evicts or self._is_volatile(prefix)
+
+    def _is_volatile(self, key: str) -> bool:
+        return self._namespaces.of(key).guarantee is Guarantee.VOLATILE
+
+    def _may_be_orphan(self, key: str) -> bool:
+        follows_drain = self._ownership.configuration.follows_drain
+        return self._shard.part(key).evicts or (follows_drain and self._is_volatile(key))
 
     def before_page(self, prefix: str) -> None:
         """Keeps a node that has returned from giving back entries behind the cursor of a scan."""
         self._given_up.scanned(prefix)
         current = self._ownership.configuration
         delay = current.rebalancing_delay
-        has_returned = delay is not None and delay.lost and len(current.away) < len(delay.absent_nodes)
-        if has_returned or (current.may_be_split and not self._ownership.is_minority):
+        has_returned = delay is not None and len(current.away) < len(delay.absent_nodes)
+        is_given_back = has_returned and current.takes_entries_back
+        if is_given_back or (current.may_be_split and not self._ownership.is_minority):
             self._record(prefix)
 
     def _record(self, prefix: str) -> None:
@@ -102,7 +116,7 @@ class Orphans:
 
     def was_scanned(self, key: str) -> bool:
         """Whether a returning node's entry of the key may have escaped a scan."""
-        return key.startswith(self.scanned) and self._shard.part(key).evicts
+        return key.startswith(self.scanned) and self._may_be_orphan(key)
 
     async def await_in_flight(self, prefix: str) -> None:
         """Waits for evicted values that are on their way to other nodes. Call it after each listed page."""
@@ -130,15 +144,18 @@ class Orphans:
 
     async def _prune(self, prefixes: tuple[str, ...], term: int, position: int, timeout_ms: int) -> int:
         prefix = Prefixes(prefixes).common
-        parts = [part for part in self._parts_with_copies(prefix) if part.evicts]
+        follows_drain = self._ownership.configuration.follows_drain
+        parts = [part for part in self._parts_with_copies(prefix) if part.evicts or follows_drain]
         copies: dict[str, dict[str, int]] = {}
         seen, until = 0, self._clock.now_ms() + ROUND_MS
         while True:
             await self._scheduler.pause("scan")
             self._check(term)
             position, found = next_stripes(parts, prefix, position)
-            add_by_primary(self._node_id, self._ownership, found, prefixes, copies)
             seen += len(found)
+            if follows_drain:
+                found = [each for each in found if self._may_be_orphan(each[0])]
+            add_by_primary(self._node_id, self._ownership, found, prefixes, copies)
             if not position or seen >= KEYS_PER_ROUND or self._clock.now_ms() >= until:
                 break
         comparisons = (self._compare(*each, term, timeout_ms) for each in copies.items())

@@ -183,7 +183,7 @@ class Reconciliation:
             self._offers_entries = not (self._is_resumed and is_later)
         is_resumed, self._is_resumed = self._is_resumed, False
         has_rejoined = self._ownership.joined > served.term
-        if has_rejoined and current.wants_copies_of(served):
+        if has_rejoined and current.wants_copies_of(served) and not current.awaits_drained(self._node_id):
             layout = Layout(served, Guarantee.VOLATILE)
             self._copies_due.setdefault(OfferKind.COPIES, lambda key: layout.holders(key).in_sync)
         has_entries = is_resumed or served.joined(self._node_id, self._process) > 0

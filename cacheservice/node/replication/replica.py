@@ -323,9 +323,8 @@ class Replica:
         if not ownership.configuration.rebalancing_delay:
             return set()
         written = [key for key in keys if self._replicator.missed.may_have(key) or self._was_scanned(key)]
-        return {
-            key for key in written if (held := ownership.holders(key)).absent_node == sender != held.primary
-        }
+        holders = ((key, ownership.holders(key)) for key in written)
+        return {key for key, each in holders if sender in each.absent_nodes and sender != each.primary}
 
     def _needs_no_decision(self, block: EntryBlock) -> bool:
         """Whether all entries are small and have room, and none can be in doubt."""

@@ -15,6 +15,11 @@ tests/model/delayed_rebalancing.pml:
 4. Anything else ends the delay, and a full handoff follows: time is up, a list is incomplete, a node
    drains, the ring changes before any loss, the sides of a partition merge, an absent node is forgotten, or
    the nodes differ in which entries they retain.
+5. Nodes that leave before their handoff has ended are awaited as under rule 3, in any failure domains, if
+   they have disks and were up to date. The full handoff goes on, and each gives back its unchanged entries
+   when it returns. Every write reaches a member of the target ring, so the lists are complete until one of
+   those is lost. One that drains passes its list on first. Such a delay `follows_drain`; see
+   tests/model/unfinished_drain.pml.
 
 For example, n1 and n2 own a key, and n1 restarts:
 
@@ -45,6 +50,7 @@ from cacheservice.node.cluster.configuration import (
     count_domains,
     dense_ranks,
 )
+from cacheservice.node.namespaces import Guarantee
 from cacheservice.ring import RingMember, shared_ring
 
 ENTRIES_PER_MS = 25
@@ -52,6 +58,7 @@ ENTRIES_PER_MS = 25
 MIN_WAIT_MS = 1_000
 """A silent node that can be replaced in less time is not waited for."""
 MAX_WAIT_MS = 600_000
+"""Also the wait after an unfinished drain, which holds up no handoff."""
 
 
 def replacement_ms(entries: int, size: int, bytes_per_second: int) -> int:
@@ -71,16 +78,31 @@ def next_delay(
 
     `present` has the statuses of its members, and `ended` the nodes whose processes are known to have ended.
     """
+    if any(each.progress.dropped_hints for each in present.values()):
+        return None  # Rule 4.
+    after_drain = _after_drain(last, draft, present)
+    if last.follows_drain or (after_drain and not _gone(last, draft).isdisjoint(after_drain.absent_nodes)):
+        return after_drain  # Also in place of a graceful restart that has run out of time.
+    return _before_handoff(last, draft, present, ended, is_majority=is_majority) or after_drain
+
+
+def _before_handoff(
+    last: Configuration,
+    draft: Configuration,
+    present: Mapping[str, Status],
+    ended: Collection[str],
+    *,
+    is_majority: bool,
+) -> RebalancingDelay | None:
+    """Returns the delay by rules 1 to 4."""
     if last.rebalancing_delay is None and not _is_settled(last):
         return None
     leaving = present.keys() - _ids(draft.target)
-    is_draining = not all(present[each].restart_ms for each in leaving)
-    if is_draining or any(each.progress.dropped_hints for each in present.values()):
+    if not all(present[each].restart_ms for each in leaving):
         return None  # Rule 4.
     entering = {node_id: status for node_id, status in present.items() if node_id not in last.records}
     delay = _with_returned(last.rebalancing_delay or RebalancingDelay(draft.term, last.target, {}), entering)
-    processes = {(node_id, record.process) for node_id, record in draft.records.items()}
-    gone = {node_id for node_id, record in last.records.items() if (node_id, record.process) not in processes}
+    gone = _gone(last, draft)
     if delay is None or _may_have_hints(last.volatile, gone, delay.absent_nodes):
         return None  # Rules 2 and 1.
 
@@ -93,8 +115,69 @@ def next_delay(
         if has_crashed or leaves_again or last.may_be_split or not is_majority:
             return None
         delay = _with_absent_nodes(delay, {each: last.records[each] for each in added}, present)
-    is_valid = delay.lost or (delay.wait_ms and _keeps_ring(delay, draft.target))
+    is_valid = delay.lost or (delay.wait_ms and _keeps_ring(delay.ring, delay.absent_nodes, draft.target))
     return delay if is_valid else None
+
+
+def _after_drain(
+    last: Configuration, draft: Configuration, present: Mapping[str, Status]
+) -> RebalancingDelay | None:
+    """Returns the delay by rule 5."""
+    gone, placed, staying = _gone(last, draft), last.volatile, _ids(draft.target)
+    if staying.isdisjoint(present) or not all(each.lists_after_drain for each in present.values()):
+        return None
+    unfinished = {
+        node_id: AbsentNode(record.process, record.disk, is_restarting=True)
+        for node_id, record in last.records.items()
+        if node_id in last.members - _ids(last.target) and (node_id in gone or node_id not in present)
+        if record.process != record.disk == placed.disks.get(node_id) and not placed.ranks[node_id]
+    }
+    delay = _if_still_listed(last, gone, staying)
+    if delay is None or (unfinished and delay.ring != placed.ring):
+        delay = RebalancingDelay(draft.term, placed.ring, {}, MAX_WAIT_MS, True, follows_drain=True)
+    absent_nodes = {**delay.absent_nodes, **unfinished}
+    for node_id in (absent_nodes.keys() & present.keys()) - (last.records.keys() - gone):
+        if _continues(absent_nodes.pop(node_id), status := present[node_id]):
+            absent_nodes[node_id] = AbsentNode(status.process, status.disk)
+    return replace(delay, absent_nodes=dict(sorted(absent_nodes.items()))) if absent_nodes else None
+
+
+def _if_still_listed(last: Configuration, gone: set[str], staying: set[str]) -> RebalancingDelay | None:
+    """Returns the delay that has followed a drain, unless a node is gone with keys that no other lists."""
+    delay, placed = last.rebalancing_delay, last.volatile
+    if delay is None or not delay.follows_drain:
+        return None
+    # Nodes that have just returned are not needed, if each key has up-to-date holders among the others.
+    listing = _ids(last.target) - delay.absent_nodes.keys()
+    if not _ids(placed.temporary_replicas or placed.ring) <= listing - last.lagging:
+        listing = _ids(last.target)
+    if gone and not (delay.is_replicated and listing.isdisjoint(gone)):
+        return None
+    return replace(delay, is_replicated=delay.is_replicated and listing <= staying)
+
+
+def without_absent_nodes(delay: RebalancingDelay, node_ids: Collection[str]) -> RebalancingDelay | None:
+    """Returns what remains of the delay if these nodes are not waited for."""
+    rest = {node_id: each for node_id, each in delay.absent_nodes.items() if node_id not in node_ids}
+    if len(rest) == len(delay.absent_nodes):
+        return delay
+    return replace(delay, absent_nodes=rest) if rest and delay.follows_drain else None
+
+
+def with_new_owners_in_line(last: Configuration, draft: Configuration) -> Configuration:
+    """Makes the new owners of an unfinished drain temporary replicas.
+
+    They keep what they were sent, and what is written to them, even if the target ring changes again.
+    """
+    placed, ring = draft.volatile, last.target
+    if not (
+        any(map(draft.awaits_drained, last.members - draft.members | _gone(last, draft)))
+        and _ids(ring) <= placed.disks.keys()
+        and _keeps_ring(placed.ring, placed.ranks, ring)
+    ):
+        return draft
+    placed = replace(placed, temporary_replicas=ring)
+    return replace(draft, placements={**draft.placements, Guarantee.VOLATILE: placed})
 
 
 def with_absent_nodes_away(
@@ -122,6 +205,8 @@ def after_handoff(current: Configuration) -> RebalancingDelay | None:
     delay, staying = current.rebalancing_delay, _ids(current.target)
     if delay is None or staying.issuperset(delay.absent_nodes):
         return None
+    if delay.follows_drain:
+        return without_absent_nodes(delay, current.records)
     leaving = current.records.keys() - staying
     absent_nodes = {
         node_id: each._replace(is_restarting=True) if node_id in leaving else each
@@ -141,11 +226,20 @@ def _with_returned(delay: RebalancingDelay, entering: Mapping[str, Status]) -> R
     """Names the processes with which absent nodes return. Returns None if one does not continue the last."""
     absent_nodes = dict(delay.absent_nodes)
     for node_id in absent_nodes.keys() & entering.keys():
-        status, before = entering[node_id], absent_nodes[node_id]
-        if status.disk != before.disk or before.process not in (status.process, status.resumed_process):
+        if not _continues(absent_nodes[node_id], status := entering[node_id]):
             return None
         absent_nodes[node_id] = AbsentNode(status.process, status.disk)
     return replace(delay, absent_nodes=absent_nodes)
+
+
+def _continues(before: AbsentNode, status: Status) -> bool:
+    return status.disk == before.disk and before.process in (status.process, status.resumed_process)
+
+
+def _gone(last: Configuration, draft: Configuration) -> set[str]:
+    """Returns the nodes whose processes are no longer in the records."""
+    processes = {(node_id, record.process) for node_id, record in draft.records.items()}
+    return {node_id for node_id, record in last.records.items() if (node_id, record.process) not in processes}
 
 
 def _may_have_hints(placed: Placement, gone: set[str], absent_nodes: Collection[str]) -> bool:
@@ -185,9 +279,11 @@ def _after_loss(delay: RebalancingDelay, gone: set[str]) -> RebalancingDelay | N
     return replace(delay, lost=lost) if is_listed else None
 
 
-def _keeps_ring(delay: RebalancingDelay, target: tuple[RingMember, ...]) -> bool:
+def _keeps_ring(
+    ring: tuple[RingMember, ...], absent: Collection[str], target: tuple[RingMember, ...]
+) -> bool:
     """Whether the target places keys like the old ring without some absent nodes, and loses no key."""
-    ring, away = delay.ring, delay.absent_nodes.keys() - _ids(target)
+    away = set(absent) - _ids(target)
     before, after = shared_ring(ring), shared_ring(target)
     return (
         _anonymous([each for each in ring if each.node_id not in away]) == _anonymous(target)

@@ -68,6 +68,8 @@ from cacheservice.node.succession.delayed_rebalancing import (
     next_delay,
     with_absent_nodes_away,
     with_entries_of,
+    with_new_owners_in_line,
+    without_absent_nodes,
 )
 from cacheservice.node.succession.flushes import next_flushes
 from cacheservice.node.succession.given_up import next_given_up, next_successors
@@ -381,7 +383,8 @@ class _Succession:
         if next_ is None:
             return None
         delay = None if merge.losers else self._rebalancing_delay(next_, quorums[Guarantee.VOLATILE])
-        next_ = self._with_given_up(replace(next_, rebalancing_delay=delay), merge)
+        next_ = with_new_owners_in_line(last, replace(next_, rebalancing_delay=delay))
+        next_ = self._with_given_up(next_, merge)
         next_ = replace(next_, lagging=self._lagging(next_))
         if merge.losers or self._needs_handoff(next_):
             next_ = self._with_handoff(next_, keeps_hints=not merge.losers and self._keeps_hints(next_))
@@ -453,7 +456,7 @@ class _Succession:
         found = next_delay(last, draft, self._present, survey.ended(), is_majority=quorum is Quorum.MAJORITY)
         if found is None or found.since == survey.expired_delay:
             return None
-        return found if survey.forgotten.isdisjoint(found.absent_nodes) else None
+        return without_absent_nodes(found, survey.forgotten)
 
     def _with_given_up(self, draft: Configuration, merge: _Merge) -> Configuration:
         if merge.drops_volatile:

@@ -675,6 +675,7 @@ class Configuration(_message.Message):
     SCANNED_FIELD_NUMBER: _builtins.int
     GIVEN_UP_FIELD_NUMBER: _builtins.int
     SUCCESSORS_FIELD_NUMBER: _builtins.int
+    RESERVATION_AFTER_DRAIN_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
     first_version: _builtins.int
@@ -737,6 +738,12 @@ class Configuration(_message.Message):
     def successors(self) -> Global___Successors:
         """Absent unless a handoff has yet to give the keys of such nodes new owners."""
 
+    @_builtins.property
+    def reservation_after_drain(self) -> Global___Reservation:
+        """In place of `reservation`, if the absentees have left before their handoff had ended. Handoffs are then full
+        ones. A version that does not know this field ends the wait with its next proposal.
+        """
+
     def __init__(
         self,
         *,
@@ -760,10 +767,11 @@ class Configuration(_message.Message):
         scanned: _abc.Iterable[_builtins.str] | None = ...,
         given_up: Global___GivenUp | None = ...,
         successors: Global___Successors | None = ...,
+        reservation_after_drain: Global___Reservation | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "reservation", b"reservation", "successors", b"successors"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "successors", b"successors"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "scanned", b"scanned", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "scanned", b"scanned", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -925,6 +933,7 @@ class NodeStatus(_message.Message):
     KNOWS_GIVEN_UP_FIELD_NUMBER: _builtins.int
     DISCARDED_LIST_FIELD_NUMBER: _builtins.int
     WRITTEN_FIELD_NUMBER: _builtins.int
+    LISTS_AFTER_DRAIN_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
     disk: _builtins.int
@@ -983,6 +992,8 @@ class NodeStatus(_message.Message):
     """The GivenUp.version whose list it has discarded, or 0."""
     written: _builtins.bytes
     """Its part of GivenUp.written. It is sent only between two terms."""
+    lists_after_drain: _builtins.bool
+    """True if the node knows Configuration.reservation_after_drain, which is only set while all members do."""
     @_builtins.property
     def ring_member(self) -> Global___RingMember:
         """How it asks to be in the ring; absent while it starts or leaves."""
@@ -1096,10 +1107,11 @@ class NodeStatus(_message.Message):
         knows_given_up: _builtins.bool = ...,
         discarded_list: _builtins.int = ...,
         written: _builtins.bytes = ...,
+        lists_after_drain: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "moves_with", b"moves_with", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "lists_after_drain", b"lists_after_drain", "moves_with", b"moves_with", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
