@@ -10,6 +10,7 @@ generate() {
 generate cacheservice/v1/cache.proto cacheservice/v1/cluster.proto cacheservice/v1/collections.proto cacheservice/v1/topics.proto \
   cacheservice/v1/explain.proto cacheservice/v1/options.proto cacheservice/driver/v1/driver.proto
 generate -I "$root/clients/go/example/shop" shop.proto
+generate -I "$root/clients/go/internal/opaque" --go_opt=default_api_level=API_OPAQUE opaque.proto
 
 set --
 for name in catalog keys legacy; do

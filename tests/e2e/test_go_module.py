@@ -52,7 +52,7 @@ def test_the_stubs_are_up_to_date(tool: Callable[[str], str], tmp_path: Path) ->
 
     tool("protoc-gen-go")
     run(["./generate.sh", str(tmp_path)], CLIENT, None, BUILD_SECONDS)
-    folders = "v1", "driver/v1", "example/shop/v1", "internal/conformance/v1"
+    folders = "v1", "driver/v1", "example/shop/v1", "internal/conformance/v1", "internal/opaque/v1"
     is_current = all(code(tmp_path / name) == code(CLIENT / name) for name in folders)
     assert is_current, "run `make proto-go`"
 

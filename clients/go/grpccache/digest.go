@@ -44,7 +44,8 @@ func digest(method protoreflect.FullName, request protoreflect.Message, skip ign
 	if proto.Size(request.Interface()) > maxDigested {
 		return "", false
 	}
-	data, err := proto.MarshalOptions{AllowPartial: true}.Marshal(request.Interface())
+	// Without Deterministic, a lazy field is copied as its caller sent it, with records that later ones have replaced.
+	data, err := proto.MarshalOptions{AllowPartial: true, Deterministic: true}.Marshal(request.Interface())
 	form, ok := canonical(data, request.Descriptor(), skip, maxDepth)
 	parts := protowire.AppendBytes(protowire.AppendString(nil, string(method)), form)
 	sum := sha256.Sum256(append(parts, headers...))

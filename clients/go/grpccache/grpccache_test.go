@@ -23,6 +23,7 @@ import (
 	"cacheservice"
 	"cacheservice/cachetest"
 	pb "cacheservice/internal/conformance/v1"
+	opaque "cacheservice/internal/opaque/v1"
 )
 
 // These tests cover what is particular to Go. clients/conformance/responses has the rest.
@@ -192,6 +193,53 @@ func TestAnInvalidationOutlivesItsCallAndItsRequest(t *testing.T) {
 		_, err := f.client.Get(f.Context(), "product:1:en")
 		equal(f.T, err, cacheservice.ErrCacheMiss)
 	})
+}
+
+// abandonUpdate makes a call whose handler fails because its caller has left.
+func (f fixture) abandonUpdate() {
+	ctx, cancel := context.WithCancel(f.Context())
+	cancel()
+	f.call(ctx, "Update", ending(nil, ctx.Err()))
+}
+
+func TestLoadsAreStillSharedWhenAnInvalidationIsRepeated(t *testing.T) {
+	withFixture(t, func(f fixture) {
+		f.abandonUpdate()
+		f.read("Get", "old", "old")
+		time.Sleep(lateCommit + retryPause/2)
+		f.read("Get", "new", "new")
+		f.read("Get", "newer", "new")
+	})
+}
+
+func TestARepetitionThatFailsIsQueued(t *testing.T) {
+	withFixture(t, func(f fixture) {
+		f.abandonUpdate()
+		f.read("Get", "old", "old")
+		f.fake.SetDown(true)
+		time.Sleep(time.Minute)
+		equal(f.T, f.queue.covers("product:1:en", nil), true)
+	})
+}
+
+func TestCloseRepeatsTheInvalidationOfAnAbandonedCall(t *testing.T) {
+	withFixture(t, func(f fixture) {
+		f.abandonUpdate()
+		f.read("Get", "old", "old")
+		equal(f.T, f.Close(), nil)
+		f.read("Get", "new", "new")
+	})
+}
+
+func TestALazyFieldIsDigestedAsTheHandlerSeesIt(t *testing.T) {
+	digestOf := func(data string) string {
+		request := &opaque.Search{}
+		equal(t, proto.Unmarshal([]byte(data), request), nil)
+		text, _ := digest("a.B.C", request.ProtoReflect(), ignored{1: {2: nil}}, nil)
+		return text
+	}
+	// The ignored member of the oneof comes last, and so replaces the category.
+	equal(t, digestOf("\x0a\x09\x0a\x05books\x12\x00"), digestOf("\x0a\x00"))
 }
 
 func TestPendingEntriesAreNeitherServedNorStored(t *testing.T) {

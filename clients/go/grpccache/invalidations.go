@@ -54,7 +54,7 @@ func (i *invalidations) after(call context.Context, names []name, code codes.Cod
 	deadline, hasDeadline := call.Deadline()
 	hasLeft := call.Err() != nil || hasDeadline && !time.Now().Before(deadline)
 	if hasLeft && code != codes.OK { // The database may still commit its query.
-		time.AfterFunc(lateCommit, func() { i.queue.addUnlessClosed(names) })
+		i.queue.repeatLater(names)
 	}
 	ctx := trace.ContextWithSpan(context.Background(), trace.SpanFromContext(call))
 	if hasDeadline && !hasLeft {
@@ -62,14 +62,7 @@ func (i *invalidations) after(call context.Context, names []name, code codes.Cod
 		ctx, cancel = context.WithTimeout(ctx, max(minInvalidation, time.Until(deadline)/2))
 		defer cancel()
 	}
-	result := done
-	for n, err := range remove(ctx, i.queue.client, names) {
-		if err != nil {
-			result = deferred
-			i.queue.add(names[n])
-		}
-	}
-	return result
+	return i.queue.removeOrAdd(ctx, names)
 }
 
 // remove makes one attempt for all names at once, and returns the error of each.
@@ -137,17 +130,44 @@ func (q *queue) add(n name) {
 	q.failures++
 	if q.pending[n] = q.failures; !q.isRetrying {
 		q.isRetrying = true
-		q.retries.Go(q.retry)
+		q.start(q.retry)
 	}
 }
 
-func (q *queue) addUnlessClosed(names []name) {
+// removeOrAdd queues only the names that it fails to remove, because the callers of a queued one share no load.
+func (q *queue) removeOrAdd(ctx context.Context, names []name) outcome {
+	result := done
+	for i, err := range remove(ctx, q.client, names) {
+		if err != nil {
+			result = deferred
+			q.add(names[i])
+		}
+	}
+	return result
+}
+
+// repeatLater removes the names after lateCommit, or in the last attempt if that comes first.
+func (q *queue) repeatLater(names []name) {
+	q.mutex.Lock()
+	defer q.mutex.Unlock()
+	q.start(func() {
+		select {
+		case <-time.After(lateCommit):
+			q.removeOrAdd(context.Background(), names)
+		case <-q.closing:
+			for _, n := range names {
+				q.add(n)
+			}
+		}
+	})
+}
+
+// start runs a goroutine for which finish waits, unless that has begun. The mutex must be held.
+func (q *queue) start(run func()) {
 	select {
 	case <-q.closing:
 	default:
-		for _, n := range names {
-			q.add(n)
-		}
+		q.retries.Go(run)
 	}
 }
 
@@ -206,16 +226,16 @@ func (q *queue) removeAll() {
 	}
 }
 
-// finish ends the goroutine, makes a last attempt, and gives up what is left.
+// finish ends the goroutines, makes a last attempt, and gives up what is left.
 func (q *queue) finish() error {
 	q.mutex.Lock()
-	q.isClosed = true
-	q.mutex.Unlock()
 	close(q.closing)
+	q.mutex.Unlock()
 	q.retries.Wait()
 	q.removeAll()
 	q.mutex.Lock()
 	defer q.mutex.Unlock()
+	q.isClosed = true
 	left := len(q.pending)
 	for n := range q.pending {
 		q.forget(n)
