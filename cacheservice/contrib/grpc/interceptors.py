@@ -56,7 +56,7 @@ class CacheInterceptor(grpc.ServerInterceptor):
 
     def close(self) -> None:
         """Makes a last attempt at the invalidations that the cache has missed. It also runs at exit."""
-        self._threads.pending.close()
+        self._threads.finish()
 
 
 class AsyncCacheInterceptor(grpc.aio.ServerInterceptor):
@@ -150,8 +150,14 @@ class _Threads:
     async def _call(self, work: Callable[[Client[Any]], Any]) -> None:
         self._client.call(work, is_repeatable=True)
 
-    def close(self) -> None:
+    def finish(self) -> None:
+        for method in self.methods.values():
+            if isinstance(method, Invalidations):
+                method.defer_scheduled()
         self.pending.close()
+
+    def close(self) -> None:
+        self.finish()
         self._client.close()
 
 

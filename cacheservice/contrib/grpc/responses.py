@@ -20,6 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 from google.rpc import error_details_pb2, status_pb2
 
 from cacheservice import Client, ProtobufCodec
+from cacheservice.client.client import ClientHost
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.loading.error_kinds import raised_grpc_code
 from cacheservice.client.loading.read_through import ReadThrough, load_options
@@ -210,6 +211,8 @@ class Invalidations:
     ) -> None:
         self.of_request = method.invalidation
         self._pending, self._host = pending, host
+        self._scheduled: dict[object, Invalidation] = {}
+        """Those that are to be repeated, by the names of their jobs."""
         self._counts = metrics.counts_of(metrics.INVALIDATIONS, path, ("done", "deferred", "skipped"))
 
     async def after(
@@ -229,7 +232,8 @@ class Invalidations:
             self._counts["skipped"].add(1)
             return
         if left <= 0 and not (reply is not None and reply.is_ok):
-            self._host.schedule(repr(invalidation), LATE_COMMIT_SECONDS, partial(self._again, invalidation))
+            self._scheduled[name := object()] = invalidation
+            self._host.schedule(name, LATE_COMMIT_SECONDS, partial(self._again, name))
         seconds = max(left / 2, MIN_INVALIDATION_SECONDS) if 0 < left < 3_600 else None
         began, is_done = time.monotonic(), False
         try:
@@ -246,8 +250,21 @@ class Invalidations:
                 self.defer(invalidation)
             self._counts["done" if is_done else "deferred"].add(1)
 
-    async def _again(self, invalidation: Invalidation, _: object) -> None:
-        self.defer(invalidation)
+    async def _again(self, name: object, host: ClientHost[Any]) -> None:
+        """Defers only after a failure, because the callers of a pending key share no load."""
+        if (invalidation := self._scheduled.get(name)) is not None:
+            try:
+                await _remove(invalidation, None, host.view(self._host.values))
+            except CacheServiceError:
+                self.defer(invalidation)
+            self._scheduled.pop(name, None)
+
+    def defer_scheduled(self) -> None:
+        """Leaves the repetitions that are not yet due to the last attempt."""
+        for name, invalidation in self._scheduled.copy().items():
+            self._scheduled.pop(name, None)
+            self._host.upkeep.jobs.pop(name, None)
+            self.defer(invalidation)
 
     def defer(self, invalidation: Invalidation) -> None:
         for key in invalidation.keys:

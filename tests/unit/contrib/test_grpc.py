@@ -22,7 +22,13 @@ from hypothesis import strategies as st
 
 from cacheservice import Client, SyncClient
 from cacheservice.contrib import failed_writes
-from cacheservice.contrib.grpc import AsyncCacheInterceptor, CacheInterceptor, InvalidationPolicy, metrics
+from cacheservice.contrib.grpc import (
+    AsyncCacheInterceptor,
+    CacheInterceptor,
+    InvalidationPolicy,
+    metrics,
+    responses,
+)
 from cacheservice.errors import OriginBusy
 from cacheservice.testing import wait_until
 from cacheservice.v1 import cache_pb2_grpc
@@ -326,3 +332,45 @@ async def test_a_commit_in_a_thread_after_a_cancellation_is_invalidated(cache: C
             commit.set()
             await server.stop(0)
             await interceptor.close()
+
+
+@pytest.mark.parametrize("is_due", [True, False])
+async def test_the_repetition_for_an_abandoned_call_is_neither_queued_nor_lost_at_the_close(
+    cache: Client, item: str, is_due: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The callers of a key that is queued share no load."""
+
+    async def handler(*_: object) -> None:
+        began.set()
+        await asyncio.Event().wait()
+
+    async def until_removed() -> None:
+        async for _ in polling(0.002):
+            if await cache.get(key) is None:
+                break
+
+    monkeypatch.setattr(failed_writes, "RETRY_SECONDS", 3_600)
+    monkeypatch.setattr(responses, "LATE_COMMIT_SECONDS", 3_600)
+    began, key = asyncio.Event(), f"product:{item}"
+    policies = {"conformance.Catalog.Update": InvalidationPolicy(keys=["product:{id}"])}
+    interceptor = AsyncCacheInterceptor(cache, pb, policies=policies)
+    server = grpc.aio.server(handlers=catalog(handler), interceptors=[interceptor])
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}") as channel:
+        await server.start()
+        try:
+            await cache.set(key, b"old")
+            update: Any = channel.unary_unary("/conformance.Catalog/Update")
+            call = update(pb.Ask(id=item).SerializeToString())
+            await began.wait()
+            call.cancel()
+            await until_removed()
+            await cache.set(key, b"loaded before the commit")
+            if is_due:
+                host = interceptor._threads._host
+                [(name, (_, job))] = host.upkeep.jobs.items()
+                host.schedule(name, 0, job)
+                await until_removed()
+        finally:
+            await server.stop(0)
+            await interceptor.close()
+    assert await cache.get(key) is None
