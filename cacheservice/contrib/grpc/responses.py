@@ -39,6 +39,7 @@ from cacheservice.contrib.grpc.policies import CachedMethod, InvalidatingMethod,
 from cacheservice.contrib.refusals import retry_after
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, LoadFailed
 from cacheservice.keys import namespace_of
+from cacheservice.util import exits
 
 HEADER: Final = "cache-status"
 STATUSES: Final = {
@@ -234,6 +235,7 @@ class Invalidations:
         if left <= 0 and not (reply is not None and reply.is_ok):
             self._scheduled[name := object()] = invalidation
             self._host.schedule(name, LATE_COMMIT_SECONDS, partial(self._again, name))
+            exits.register(self.defer_scheduled)
         seconds = max(left / 2, MIN_INVALIDATION_SECONDS) if 0 < left < 3_600 else None
         began, is_done = time.monotonic(), False
         try:
@@ -260,7 +262,8 @@ class Invalidations:
             self._scheduled.pop(name, None)
 
     def defer_scheduled(self) -> None:
-        """Leaves the repetitions that are not yet due to the last attempt."""
+        """Leaves the repetitions that are not yet due to the last attempt, which also runs at exit."""
+        exits.unregister(self.defer_scheduled)
         for name, invalidation in self._scheduled.copy().items():
             self._scheduled.pop(name, None)
             self._host.upkeep.jobs.pop(name, None)
