@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import stat
+from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 from typing import Final
@@ -18,8 +19,11 @@ from cacheservice.persistence.format import InvalidFile, write_all
 from cacheservice.util.files import sync_folder
 
 MANIFEST_FILES: Final = ("manifest.1", "manifest.2")
-RESERVED_BYTES: Final = 64 << 10
-"""Space that each copy takes from the start, so that a node can still vote when its volume is full."""
+RESERVED_BYTES: Final = 1 << 20
+"""Space that each copy takes from the start, so that a node can still vote when its volume is full.
+
+Two thirds of it are for the largest `GivenUp.written`, in base64.
+"""
 _FIRST_LINE: Final = b"cacheservice manifest 2"
 
 
@@ -136,8 +140,9 @@ def _read(path: Path) -> Manifest | None:
 
 def _overwrite(path: Path, data: bytes) -> None:
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600), "wb", buffering=0) as file:
-        is_new = os.fstat(file.fileno()).st_size < RESERVED_BYTES
-        if is_new:
+        if os.fstat(file.fileno()).st_size < RESERVED_BYTES:
             sync_folder(path.parent)
-        write_all(file, data.ljust(RESERVED_BYTES) if is_new else data)
+        write_all(file, data)
+        with suppress(OSError):  # An earlier version has reserved less, and the volume may be full by now.
+            write_all(file, b" " * (RESERVED_BYTES - file.seek(0, os.SEEK_END)))
         os.fsync(file.fileno())

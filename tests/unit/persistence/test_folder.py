@@ -75,7 +75,7 @@ def test_snapshots_stay_within_their_share_and_the_last_one_stays(tmp_path: Path
     folder = folder_at(tmp_path, kept=10, share=share)
     for wall_ms in range(2, 6):
         write(folder, wall_ms)
-        assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 2.5 * size
+        assert sum(path.stat().st_size for path in tmp_path.glob("*.snapshot")) <= 2.5 * size
         assert latest(folder) == wall_ms
     narrow = folder_at(tmp_path, kept=10, share=share / 2)
     with pytest.raises(OSError, match="MiB of the volume"):

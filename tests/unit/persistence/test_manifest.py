@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import os
+import resource
 import shutil
 from pathlib import Path
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Vote
+from cacheservice.node.cluster.configuration import Configuration, GivenUp, Vote
+from cacheservice.node.cluster.fingerprints import FINGERPRINT_BYTES, MAX_FINGERPRINTS
 from cacheservice.node.operations import Change
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.persistence.manifest import MANIFEST_FILES, ManifestFile
 from cacheservice.server.codecs.configuration import vote_from_bytes, vote_to_bytes
 from cacheservice.store import Entry
+from tests.resource_limits import limited
 from tests.unit.persistence.lives import KEYS, fill, life
 
 
@@ -54,6 +58,25 @@ async def test_no_write_is_durable_before_the_vote(tmp_path: Path, is_repaired: 
             storage = node.snapshots.vote_storage(vote_to_bytes, vote_from_bytes)
         assert storage is not None
         assert storage.vote == Vote(7)
+
+
+def test_a_vote_with_the_largest_list_of_written_keys_fits_on_a_full_volume(tmp_path: Path) -> None:
+    given_up = GivenUp(1, written=bytes(MAX_FINGERPRINTS * FINGERPRINT_BYTES))
+    vote = vote_to_bytes(Vote(7, Configuration(7, given_up=given_up)))
+    manifest = ManifestFile(tmp_path, "shop", "n1")
+    manifest.update(vote=b"small")
+    with limited(resource.RLIMIT_FSIZE, (tmp_path / MANIFEST_FILES[0]).stat().st_size):
+        manifest.update(vote=vote)
+    assert ManifestFile(tmp_path, "shop", "n1").content.vote == vote
+
+
+def test_the_smaller_manifest_of_an_earlier_version_takes_a_vote_on_a_full_volume(tmp_path: Path) -> None:
+    ManifestFile(tmp_path, "shop", "n1").update(vote=b"earlier")
+    for name in MANIFEST_FILES:
+        os.truncate(tmp_path / name, 64 << 10)
+    with limited(resource.RLIMIT_FSIZE, 64 << 10):
+        ManifestFile(tmp_path, "shop", "n1").update(vote=b"later")
+    assert ManifestFile(tmp_path, "shop", "n1").content.vote == b"later"
 
 
 def test_a_clone_for_another_node_has_no_vote(tmp_path: Path) -> None:
