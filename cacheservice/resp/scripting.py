@@ -251,9 +251,10 @@ class _Calls:
             )
         if self._keyspace.is_restoring(prefix):
             raise self._refuse(RESTORING)
+        must_prune = self._keyspace.begin_page(prefix)
         for end, found in self._keyspace.scan(prefix, start):
             yield end, self._matching(found, glob, kind)
-        if self._keyspace.evicts(prefix):
+        if must_prune:
             self._db.scanned.append(prefix)
 
     def _matching(self, found: list[tuple[int, str]], glob: Glob, kind: str) -> Iterator[tuple[int, bytes]]:

@@ -7,6 +7,8 @@ from typing import cast
 
 from cacheservice.driver.v1.driver_pb2 import ScanResponse
 from cacheservice.node.node import Node
+from cacheservice.node.operations import TransactionResult
+from cacheservice.resp.transaction import build
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.server.scan import ClusterScan
 from cacheservice.v1.cache_pb2 import ScanRequest
@@ -44,3 +46,16 @@ async def pages(world: World, listing: str, prefix: str, via: str = "n1") -> Asy
         request.page_token = page.next_page_token
         if not request.page_token:
             return
+
+
+async def clear_by_script(world: World, prefix: str, via: str = "n1") -> None:
+    """Deletes what KEYS lists in a script, and prunes as the Redis front end does."""
+    script = b"for _, key in ipairs(redis.call('KEYS', ARGV[1])) do redis.call('DEL', key) end"
+    command = [b"EVAL", script, b"1", f"{prefix}script".encode(), f"{prefix}*".encode()]
+    [result] = await world.nodes[via].serve(build([command], 2, 0), 5_000)
+    assert isinstance(result, TransactionResult), result
+    reply, *follow_ups = result.response
+    assert reply == b"$-1\r\n"
+    if follow_ups:
+        scanned, primary = (each.decode() for each in follow_ups)
+        await scans_of(world, world.nodes[via].node).prune(scanned, primary, 20_000)

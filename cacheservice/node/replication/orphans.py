@@ -107,6 +107,13 @@ class Orphans:
         if is_given_back or (current.may_be_split and not self._ownership.is_minority):
             self._record(prefix)
 
+    def before_script_page(self, prefix: str) -> bool:
+        """Like `before_page`, for a script. Returns whether to prune even if the namespace never evicts."""
+        self.before_page(prefix)
+        current = self._ownership.configuration
+        may_return = current.given_up is not None or current.follows_drain or current.may_be_split
+        return may_return and self._is_volatile(prefix)
+
     def _record(self, prefix: str) -> None:
         current = self._ownership.configuration
         if (current.rebalancing_delay or current.may_be_split or not current.is_whole) and self.may_exist(
@@ -132,6 +139,7 @@ class Orphans:
         Raises NotReady unless this node serves in `term`, and the primaries respond.
         """
         self._check(term)
+        self._given_up.scanned(prefix)  # Only their primary has listed colocated keys, and it may be lost.
         self._record(prefix)
         return await self._prune((prefix,), term, position, timeout_ms)
 

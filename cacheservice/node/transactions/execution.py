@@ -29,7 +29,7 @@ from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
 from cacheservice.node.transactions.keyspace import Item, Keyspace, OnScriptError, transaction_too_large
-from cacheservice.node.transactions.open_keyspace import DropStale, OpenKeyspace
+from cacheservice.node.transactions.open_keyspace import BeforePage, DropStale, OpenKeyspace
 from cacheservice.store import Packed, pack, value_start, version_of
 
 _GROUP_IS_FULL: Final = "earlier transactions on these keys wait for replicas"
@@ -45,6 +45,7 @@ def execute(
     drop_stale: DropStale | None = None,
     max_keys: int = MAX_BATCH,
     on_script_error: OnScriptError | None = None,
+    before_page: BeforePage | None = None,
 ) -> tuple[Success, list[Change]]:
     """Returns the result and the changes to commit. If it raises, nothing has changed.
 
@@ -57,6 +58,7 @@ def execute(
         keyspace = Keyspace(shard, clock, operation)
     else:
         opened = OpenKeyspace(shard, clock, operation, operation.undeclared_keys, drop_stale)
+        opened.before_page = before_page
         keyspace = opened
         is_retry = (operation.request_id > 0 and opened.declare_recorded()) or is_retry
     keyspace.on_script_error = on_script_error

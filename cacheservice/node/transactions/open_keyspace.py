@@ -22,6 +22,8 @@ from cacheservice.store import is_collection, value_start
 
 DropStale = Callable[[list[str]], None]
 """See `Ownership.drop_stale`."""
+BeforePage = Callable[[str], bool]
+"""See `Orphans.before_script_page`."""
 
 _UNCHECKED_BYTES: Final = 64 << 10
 """Growth of a script's writes that is not worth a check before the commit."""
@@ -45,6 +47,7 @@ class OpenKeyspace(Keyspace):
         operation.keys = list(undeclared_keys.writes | undeclared_keys.reads)
         self.first_key = operation.key
         self.has_placeholder = bool(undeclared_keys.placeholder)
+        self.before_page: BeforePage | None = None
         self._tag = shard.colocation.tag_of(operation.key)
         self._undeclared_keys = undeclared_keys
         self._drop_stale = drop_stale
@@ -137,8 +140,10 @@ class OpenKeyspace(Keyspace):
     def is_restoring(self, prefix: str) -> bool:
         return self._shard.is_restoring(prefix)
 
-    def evicts(self, prefix: str) -> bool:
-        return self._shard.part(prefix).evicts
+    def begin_page(self, prefix: str) -> bool:
+        """Call it before `scan`. Returns whether other nodes may have entries that are not listed here."""
+        may_return = self.before_page is not None and self.before_page(prefix)
+        return may_return or self._shard.part(prefix).evicts
 
     def scan_order(self) -> int:
         """Returns a number that identifies the order of `scan`, which is that of this process's hashes."""

@@ -14,7 +14,7 @@ from cacheservice.node.replication.forked_writes import ForkedWrites, contested
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.transactions import execution
 from cacheservice.node.transactions.keyspace import Keyspace, OnScriptError
-from cacheservice.node.transactions.open_keyspace import DropStale
+from cacheservice.node.transactions.open_keyspace import BeforePage, DropStale
 from cacheservice.node.transactions.queue import Outcome, TransactionQueue, postponed
 from cacheservice.node.transactions.time_share import TimeShare
 
@@ -29,6 +29,7 @@ class Transactions:
         self._drop_stale: DropStale = ownership.drop_stale
         self._forked = forked
         self.on_script_error: OnScriptError | None = None
+        self.before_page: BeforePage | None = None
         self.time_share = TimeShare()
         self.queued: dict[str, int] = {}
         """By key, the number of transactions that wait for its group. New ones must not overtake them."""
@@ -81,6 +82,7 @@ class Transactions:
                 self._drop_stale,
                 max_keys,
                 self.on_script_error,
+                self.before_page,
             )
         finally:
             self.time_share.record(operation.key, began, self._clock.now_ms())
