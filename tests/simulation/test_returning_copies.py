@@ -8,7 +8,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import pytest
 
-from cacheservice.node.operations import Increment
+from cacheservice.node.namespaces import NamespacePolicy, Namespaces
+from cacheservice.node.operations import Increment, Set
 from tests.simulation import redis_commands
 from tests.simulation.absences import Site, on_site
 from tests.simulation.rounds import keys_of, standing_still, start, stop
@@ -105,6 +106,23 @@ def test_the_scan_of_a_colocated_namespace_outlasts_its_primary() -> None:
         assert await site.lost(keys) == keys
 
     on_site(story, 4)
+
+
+def test_a_primary_warns_if_it_has_no_room_for_the_last_copies(caplog: pytest.LogCaptureFixture) -> None:
+    async def story(site: Site) -> None:
+        async def fill(name: str) -> None:
+            for number in range(100):
+                await site.host.serve(Set(f"job:{name}:{number}", bytes(4_000)), 2_000)
+
+        await fill("old")
+        async with a_pause(site, "job:old:0"):
+            await fill("new")
+        await site.world.until_whole(120)
+
+    # No namespace is left to lend much memory.
+    policies = dict.fromkeys(("job", *"abcdefgh"), NamespacePolicy(is_noeviction=True))
+    on_site(story, max_bytes=1_000_000, shared=list(policies), namespaces=Namespaces(by_name=policies))
+    assert "dropping noeviction entries" in caplog.text
 
 
 @pytest.mark.parametrize("absence", [a_pause, slow_stops])

@@ -129,6 +129,7 @@ class Reconciliation:
         """Whether this node has yet to join after `resume`."""
         self._offers_entries = True
         """False if the winner could add a listed entry that it has deleted, so that only removals count."""
+        self._warned_in = 0
 
     @property
     def is_pending(self) -> bool:
@@ -561,14 +562,26 @@ class Reconciliation:
             if flush and not 0 < entry.source_version < flush:
                 entry.source_version = written  # It would escape the flush.
             entry.version = version
-            with suppress(ResourceExhausted):
+            try:
                 change = self._put(key, version, pack(entry))
+            except ResourceExhausted:
+                self._warn_of_loss(key)
         if change is None:
             shard.remove(key, version, Deleter.PEER)
             change = Change(key, version, None)
         shard.completions.mark_incomplete(key, version, now)
         change.attach(shard.completions.unchanged(key, now))
         return change
+
+    def _warn_of_loss(self, key: str) -> None:
+        """Logs, once in a term, that an offered entry which cannot be loaded again has found no room."""
+        if self._warned_in != self._ownership.term and not self._shard.part(key).evicts:
+            self._warned_in = self._ownership.term
+            _log.warning(
+                "dropping noeviction entries that a returning node has offered, such as %s, because there "
+                "is no room for them: raise the namespace's share, or max_memory",
+                format_key(key),
+            )
 
     def _put(self, key: str, version: int, packed: Packed) -> Change | None:
         """Stores an offered entry. Returns None for a large collection whose parts are not here."""
