@@ -13,7 +13,7 @@ BENCHMARKS = {
     "client": "adapters builds frameworks go grpc_responses near_cache operations peers reconnects"
     " redis_protocol scripts stubs typescript",
     "cluster": "abuse capacity density failover fleet follow follow_backfill follow_migrations"
-    " follow_race full_pods job_queues leaderboard leaderboard_faults"
+    " follow_race full_pods idle job_queues leaderboard leaderboard_faults"
     " membership moving production proxies regions sql strict tail transports",
     "persistence": "imports snapshots",
     "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart staleness storms",

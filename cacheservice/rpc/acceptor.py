@@ -116,6 +116,8 @@ class ConnectionPool:
     def __init__(self) -> None:
         self.ports: list[Acceptor] = []
         self.capacity = sys.maxsize
+        self.accepted = 0
+        """The number of connections that the ports have ever accepted."""
         self.max_peers = 0
         """So many connections from other nodes count against no port's limit. They still take memory."""
         self.count_outgoing: Callable[[], int] = int
@@ -327,6 +329,7 @@ class Acceptor(ABC):
         finally:
             if is_stalled and not has_backlog(listening):
                 self._stalled_backlogs.remove(listening)
+        self._pool.accepted += 1
         accepted.setblocking(False)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         task = asyncio.create_task(self._handshake(accepted, str(caller[0]), last_stall))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -171,7 +170,10 @@ class NodeStatus:
                 found = Availability(found.outages, tuple(warnings))
                 _log_changes(logged, found, {*self._node.agreement.unreachable, *self._node.peers.view.dead})
                 logged = found
-            await asyncio.sleep(HEARTBEAT_MS / 1_000)
+            scheduler = self._node.scheduler
+            await (scheduler.tick if any(self._assessed.outages.values()) else scheduler.next_round)(
+                HEARTBEAT_MS
+            )
 
     def _missing_pods(self) -> frozenset[str]:
         """Returns the first initial pod unless gossip knows it. The others may have been scaled away."""

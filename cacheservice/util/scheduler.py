@@ -3,6 +3,8 @@
 A job is a kind of work, such as expiry or a handoff. It divides itself into steps of about 0.1 ms, and awaits
 `Scheduler.pause` before each. A slice is the time for which steps run one after another. However many jobs
 there are, one iteration of the loop has at most one slice. See docs/design/latency.md.
+
+Periodic work waits for `Scheduler.tick` or `Scheduler.next_round`, so that it wakes the process together.
 """
 
 from __future__ import annotations
@@ -28,6 +30,8 @@ DUE_NS: Final = 1_000_000
 """Credit from which a slice skips FREE_ITERATIONS, so that long iterations do not starve the jobs."""
 LONG_STEP_NS: Final = 1_000_000
 """CPU time from which a step counts as long."""
+ROUND_MS: Final = 50
+"""Interval of upkeep on a node that is in use. The intervals of other periodic work are multiples of it."""
 
 
 @dataclass(slots=True)
@@ -61,6 +65,35 @@ class Scheduler:
         """The job whose step is running; "" outside a slice."""
         self._step_began = 0
         self._slice_ends = 0
+        self._first_tick: float | None = None
+        self._rest: asyncio.Event | None = None
+        """While upkeep rests, what it waits for."""
+
+    def next_tick(self, period_ms: int) -> float:
+        """Returns the loop's time at the next multiple of the period. All periods count from one moment."""
+        now = asyncio.get_running_loop().time()
+        if self._first_tick is None:
+            self._first_tick = now
+        # A timer may fire a millisecond early.
+        ticks = (round((now - self._first_tick) * 1_000) + 1) // period_ms + 1
+        return self._first_tick + ticks * period_ms / 1_000
+
+    async def tick(self, period_ms: int) -> None:
+        """Waits for `next_tick`."""
+        await asyncio.sleep(self.next_tick(period_ms) - asyncio.get_running_loop().time())
+
+    async def next_round(self, period_ms: int = ROUND_MS) -> None:
+        """Waits until upkeep is due again: for the next tick, or while it rests, for `wake`."""
+        await (self.tick(period_ms) if self._rest is None else self._rest.wait())
+
+    def rest(self) -> None:
+        self._rest = self._rest or asyncio.Event()
+
+    def wake(self) -> None:
+        """Begins a round of upkeep, if it rests, and ends the rest."""
+        rest, self._rest = self._rest, None
+        if rest is not None:
+            rest.set()
 
     async def pause(self, job: str) -> None:
         """Waits until `job` may take a step, which lasts until the task pauses again or has to wait.

@@ -14,6 +14,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, QUORUM_RETRY_TICKS
+from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
 
@@ -25,6 +26,7 @@ class Heartbeats:
         self,
         agreement: Agreement,
         clock: Clock,
+        scheduler: Scheduler,
         peers: Peers,
         ownership: Ownership,
         on_heartbeat: Callable[[], None],
@@ -33,6 +35,7 @@ class Heartbeats:
         self._lateness = agreement.lateness
         self._turns = agreement.turns
         self._clock = clock
+        self._scheduler = scheduler
         self._peers = peers
         self._ownership = ownership
         self._on_heartbeat = on_heartbeat
@@ -46,11 +49,14 @@ class Heartbeats:
         self._lateness.term_began({node_id: record.process for node_id, record in current.records.items()})
 
     async def run(self) -> None:
+        now = asyncio.get_running_loop().time
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_for_stalls())
+            due = now()
             for tick in count():
-                self._tick(tick)
-                await asyncio.sleep(HEARTBEAT_MS / 1_000)
+                late, due = now() - due, self._scheduler.next_tick(HEARTBEAT_MS)
+                self._tick(tick, round(late * 1_000))
+                await asyncio.sleep(due - now())
 
     async def _watch_for_stalls(self) -> None:
         """Shows `Ownership.is_serving` that this process runs, and regains the read lease after a stall."""
@@ -58,7 +64,7 @@ class Heartbeats:
         while True:
             if not ownership.is_serving() and ownership.resumed_at:
                 self._ask_for_confirmations()
-            await asyncio.sleep(ownership.max_stall_ms / 2_000)
+            await self._scheduler.tick(ownership.max_stall_ms // 2)
 
     def _ask_for_confirmations(self) -> None:
         """Pings two more members, as each confirmation does again until there is a majority.
@@ -71,9 +77,9 @@ class Heartbeats:
             unconfirmed = filterfalse(agreement.has_confirmed, self._round)
             agreement.tell_term(islice(filterfalse(links.is_pinging, unconfirmed), 2))
 
-    def _tick(self, tick: int) -> None:
+    def _tick(self, tick: int, late_ms: int) -> None:
         agreement, now = self._agreement, self._clock.now_ms()
-        has_stalled = agreement.links.tick(now)
+        has_stalled = agreement.links.tick(now, late_ms)
         agreement.note_majority()
         agreement.absences.note_clients(now, has_quorum=agreement.has_quorum)
         self._judge_work(now, has_stalled=has_stalled)

@@ -11,7 +11,7 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.configuration import Message, Status, Step
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, INFINITE_MS, READ_LEASE_MS, STALL_MS
+from cacheservice.node.cluster.timeouts import INFINITE_MS, READ_LEASE_MS, STALL_MS
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.tasks import Tasks
 
@@ -54,18 +54,16 @@ class Links:
         self._ownership = ownership
         self._responded_at: dict[str, int] = {}
         """By node, when the latest message was sent that it has responded to."""
-        self._ticked_at = clock.now_ms()
         self._stalled_until = -INFINITE_MS
         self._round_trip_ms = 0
         """The smoothed time of a ping. Timeouts grow with it, or busy nodes would exclude each other."""
         self._pinging: set[str] = set()
         self._tasks = Tasks()
 
-    def tick(self, now: int) -> bool:
-        """Must be called every HEARTBEAT_MS. Returns whether this process has just stalled."""
-        if now - self._ticked_at > HEARTBEAT_MS + STALL_MS:
+    def tick(self, now: int, late_ms: int) -> bool:
+        """Takes the delay of each heartbeat's timer. Returns whether this process has just stalled."""
+        if late_ms > STALL_MS:
             self._stalled_until = now
-        self._ticked_at = now
         return self._stalled_until == now
 
     def keep_only(self, known: set[str]) -> None:

@@ -149,7 +149,7 @@ class Invalidations:
         forward_timeout_ms: int,
     ) -> None:
         self.sender = RangeTombstoneSender(
-            shard.range_tombstones, clock, transport, peers, ownership, agreement
+            shard.range_tombstones, clock, scheduler, transport, peers, ownership, agreement
         )
         self.catch_up = CatchUp(
             node_id,

@@ -25,6 +25,7 @@ from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.cluster.transport import BroadcastHeader, PeerUnreachable, Transport
 from cacheservice.node.tombstones.tombstones import Applied, RangeTombstone, RangeTombstones
+from cacheservice.util.scheduler import Scheduler
 
 TOMBSTONES_PER_REQUEST = 1_000
 MAX_RECEIPTS = 16
@@ -90,6 +91,7 @@ class RangeTombstoneSender:
         self,
         table: RangeTombstones,
         clock: Clock,
+        scheduler: Scheduler,
         transport: Transport,
         peers: Peers,
         ownership: Ownership,
@@ -97,6 +99,7 @@ class RangeTombstoneSender:
     ) -> None:
         self._table = table
         self._clock = clock
+        self._scheduler = scheduler
         self._transport = transport
         self._peers = peers
         self._ownership = ownership
@@ -248,7 +251,7 @@ class RangeTombstoneSender:
             if self._untold:
                 await self._tell_settled(timeout_ms)
             with suppress(TimeoutError):
-                async with asyncio.timeout(HEARTBEAT_MS / 1_000):
+                async with asyncio.timeout_at(self._scheduler.next_tick(HEARTBEAT_MS)):
                     await self._has_work.wait()
 
     async def _pass_on(self, span: Span, timeout_ms: int) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +18,6 @@ from cacheservice.store.segment import HASH_BITS
 from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import chunks
 
-PAUSE_SECONDS = 0.05
 RANKED_KEYS = 512
 """Minimum number of keys among which victims are chosen. A segment may have only hot ones."""
 PAUSE_FACTOR = 50
@@ -132,7 +130,7 @@ class Quotas:
             await scheduler.pause("quotas")
             for _ in self.enforce():
                 await scheduler.pause("quotas")
-            await asyncio.sleep(PAUSE_SECONDS)
+            await scheduler.next_round()
 
     def enforce(self) -> Iterator[None]:
         """Enforces the quotas that are due, in steps."""

@@ -14,14 +14,15 @@ from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.shard.compression import TrainingJob
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.process.memory import ConnectionLoan, MemoryLimiter, NodeBuffers, resident_bytes
-from cacheservice.util.scheduler import Scheduler
+from cacheservice.store.expiry import TICK_MS
+from cacheservice.util.scheduler import ROUND_MS, Scheduler
 
 _log = logging.getLogger(__name__)
 
 
 _RESTART_SECONDS: Final = 1.0
-_IDLE_MS: Final = 50
-_IDLE_SECONDS: Final = _IDLE_MS / 1_000
+_LOOK_MS: Final = 2 * ROUND_MS
+_QUIET_MS: Final = 1_000
 _BUSY_SECONDS: Final = 0.01
 
 
@@ -38,10 +39,32 @@ async def supervise(name: str, work: Callable[[], Awaitable[None]]) -> None:
         await asyncio.sleep(_RESTART_SECONDS)
 
 
+async def rest_while_idle(state: Callable[[], object], scheduler: Scheduler, clock: Clock) -> None:
+    """Lets upkeep rest while `state` returns the same. It still has a round whenever entries may expire.
+
+    `state` must change with whatever makes urgent work for upkeep, such as writes and connections.
+    """
+    loop, seen, rests_at = asyncio.get_running_loop(), None, 0
+    try:
+        while True:
+            second = clock.now_ms() // TICK_MS
+            until_expiry = (TICK_MS - clock.now_ms() % TICK_MS + 1) / 1_000
+            await asyncio.sleep(min(scheduler.next_tick(_LOOK_MS) - loop.time(), until_expiry))
+            now = clock.now_ms()
+            if seen != (seen := state()):
+                rests_at = now + _QUIET_MS
+            if now < rests_at or now // TICK_MS != second:
+                scheduler.wake()
+            if now >= rests_at:
+                scheduler.rest()
+    finally:
+        scheduler.wake()
+
+
 async def maintain_store(shard: Shard, scheduler: Scheduler, clock: Clock, budgets: Budgets) -> None:
     """Removes expired entries, leases, tombstones and other leftovers from the shard in steps, forever.
 
-    Each chore is tried every _IDLE_MS, and repeated for as long as it returns True.
+    Each chore is tried in every round, and repeated for as long as it returns True.
     """
 
     def now(step: Callable[[int], bool]) -> bool:
@@ -59,7 +82,7 @@ async def maintain_store(shard: Shard, scheduler: Scheduler, clock: Clock, budge
         ("verification", partial(now, shard.verifier.maintain)),
     ]
     while True:
-        busy, until = chores, clock.now_ms() + _IDLE_MS
+        busy, until = chores, clock.now_ms() + ROUND_MS
         while busy and clock.now_ms() < until:
             tried, busy = busy, []
             for job, step in tried:
@@ -67,7 +90,7 @@ async def maintain_store(shard: Shard, scheduler: Scheduler, clock: Clock, budge
                 if step():
                     busy.append((job, step))
         if not busy:
-            await asyncio.sleep(_IDLE_SECONDS)
+            await scheduler.next_round()
 
 
 async def enforce_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, scheduler: Scheduler) -> None:
@@ -76,13 +99,13 @@ async def enforce_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, sch
         await scheduler.pause("memory")
         is_busy = limiter.check(lambda: resident_bytes() - buffers.used, buffers.used)
         if not limiter.compact():
-            await asyncio.sleep(_BUSY_SECONDS if is_busy else _IDLE_SECONDS)
+            await (asyncio.sleep(_BUSY_SECONDS) if is_busy else scheduler.next_round())
 
 
-async def lend_to_connections(loan: ConnectionLoan) -> None:
+async def lend_to_connections(loan: ConnectionLoan, scheduler: Scheduler) -> None:
     while True:
         loan.adjust()
-        await asyncio.sleep(_IDLE_SECONDS)
+        await scheduler.next_round()
 
 
 class TrainingThread:

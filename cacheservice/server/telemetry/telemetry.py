@@ -139,7 +139,7 @@ class NodeTelemetry:
         )
         self._report = ClusterReport(self._settings, node, gossip, channels, status.response)
         self._explainer = explainer
-        self._delay.start()
+        self._delay.start(self.scheduler)
         if self._exporter is not None:
             self._push = MetricsPusher(self._exporter, self._metrics.collect, self.resource, self.scheduler)
 

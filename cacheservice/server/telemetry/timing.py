@@ -16,6 +16,7 @@ from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls, first_key
 from cacheservice.telemetry.latency import CALL_WAITS, OWNERS, CallWaits, waits_of_next_call
+from cacheservice.util.scheduler import Scheduler
 
 # Compiled code cannot read a Final tuple of a fixed number of floats; see findings/mypyc-final-floats.sh.
 BOUNDARIES: Final[tuple[float, ...]] = (
@@ -23,7 +24,7 @@ BOUNDARIES: Final[tuple[float, ...]] = (
     *(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0),
 )
 """Boundaries of all histograms, in seconds: those of the semantic conventions, and finer ones below."""
-DELAY_SECONDS: Final = 0.1
+DELAY_MS: Final = 100
 """Interval at which the delay of the event loop is measured."""
 
 _KEY_SERVICES: Final = (
@@ -179,7 +180,7 @@ class TimedBatches:
 
 
 class LoopDelay:
-    """Measures event loop delay: how late a timer fires, every DELAY_SECONDS."""
+    """Measures event loop delay: how late a timer fires, every DELAY_MS."""
 
     def __init__(self, durations: DurationHistograms) -> None:
         self._loop = asyncio.get_running_loop()
@@ -187,17 +188,17 @@ class LoopDelay:
         self._due = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
-    def start(self) -> None:
-        self._due = self._loop.time() + DELAY_SECONDS
-        self._timer = self._loop.call_at(self._due, self._on_timer)
+    def start(self, scheduler: Scheduler) -> None:
+        self._due = scheduler.next_tick(DELAY_MS)
+        self._timer = self._loop.call_at(self._due, self._on_timer, scheduler)
 
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _on_timer(self) -> None:
+    def _on_timer(self, scheduler: Scheduler) -> None:
         self._delays.add(max(0.0, self._loop.time() - self._due))
-        self.start()
+        self.start(scheduler)
 
 
 def _now_ms() -> int:
