@@ -44,6 +44,8 @@ UPLOAD_ID_BYTES: Final = 16
 MAX_EXPORT_PARTITIONS: Final = 4_096
 MAX_COLOCATED: Final = 32
 """Maximum number of namespaces that a node colocates."""
+MAX_MASTER_NAME_LENGTH: Final = 256
+"""Maximum length of the name by which a client asks a Sentinel for its master."""
 MAX_TTL_SECONDS: Final = 315_360_000.0
 """Maximum time to live: ten years."""
 MIN_PERIOD_SECONDS: Final = 0.001

@@ -21,6 +21,7 @@ CHOSEN_BY_CHART = frozenset(
             "health_listen",
             "http_listen",
             "redis_listen",
+            "redis_advertise",
             "redis_placement",
             "redis_password_file",
             "failure_domain",

@@ -23,6 +23,8 @@ SECTIONS = {
     "transactions": "Transactions",
     "scripts": "Scripts",
     "pubsub": "Pub/sub",
+    "cluster": "Cluster and Sentinel",
+    "sentinel": "Cluster and Sentinel",
 }
 """The heading for the commands of each module."""
 OTHERS = "Connection and server"

@@ -303,6 +303,7 @@ def _worker_settings(settings: Settings, number: int) -> Settings:
             "health_listen": settings.health_listen and _offset_port(settings.health_listen, number),
             "http_listen": settings.http_listen and _offset_port(settings.http_listen, number),
             "redis_listen": settings.redis_listen and _offset_port(settings.redis_listen, number),
+            "redis_advertise": settings.redis_advertise and _offset_port(settings.redis_advertise, number),
             "failure_domain": settings.failure_domain or settings.node_id,
             "max_memory": ByteSize(settings.max_memory // settings.workers),
             "memory_limit": settings.memory_limit and ByteSize(settings.memory_limit // settings.workers),

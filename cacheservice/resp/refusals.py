@@ -38,7 +38,7 @@ _AS_IN_REDIS: Final = re.compile(
     r"|Command '(multi|watch)' not allowed|Can't execute|max number of clients|.* cannot contain spaces"
     r"|PREFIX option|Prefix '|You can't (specify|switch)|CLIENT CACHING|SCRIPT FLUSH only"
     r"|Error compiling script|Unexpected (engine|flag)|Please specify|This Redis command is not allowed"
-    r"|Write commands are not allowed"
+    r"|Write commands are not allowed|The command has no key arguments"
     r")"
 )
 _FAILURE: Final = re.compile(r"ERR (the node is stopping|.* \([A-Z_]+\)$)", re.DOTALL)
@@ -85,7 +85,7 @@ _MISSING_COMMANDS: Final = frozenset(
     pfcount pfmerge psync replconf replicaof save shutdown slaveof sort sort_ro swapdb sync wait waitaof xack
     xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim
     client|kill client|no-evict client|no-touch client|pause client|reply client|unblock client|unpause
-    command|getkeys config|resetstat config|rewrite config|set memory|doctor memory|purge memory|stats
+    config|resetstat config|rewrite config|set memory|doctor memory|purge memory|stats
     pubsub|shardchannels pubsub|shardnumsub script|debug slowlog|reset""".split()  # noqa: SIM905
 )
 """Commands of Redis that are counted under their names even if the table lacks them."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
+from cacheservice.membership import Member, State
 from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.builtin.server import BuiltinServer
 from cacheservice.rpc.grpcio import GrpcioServer
@@ -36,6 +37,12 @@ def own_host() -> str:
         return str(socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)[0][4][0])
     except OSError:
         return "127.0.0.1"
+
+
+def front_end_addresses(members: Iterable[Member]) -> list[str]:
+    """Returns the addresses to which clients may be sent. Members of older versions announce none."""
+    serving = (each for each in members if each.state is State.ALIVE and each.is_in_ring)
+    return [each.front_end_address for each in serving if each.front_end_address]
 
 
 def bind(bind_port: Callable[[str, int], int], listen: str) -> int:

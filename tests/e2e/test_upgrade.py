@@ -8,9 +8,10 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
+import redis
 
 from cacheservice import SyncClient
-from cacheservice.testing import ProcessCluster
+from cacheservice.testing import ProcessCluster, wait_until
 from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
 
@@ -94,6 +95,19 @@ async def test_a_rolling_update_and_its_rollback_are_not_noticed(tmp_path: Path,
         load = Load(cluster.addresses)
         await load.during(update_and_roll_back)
         await load.check(cluster.addresses)
+
+
+def test_clients_of_sentinel_are_sent_only_to_updated_nodes(tmp_path: Path, baseline: Path) -> None:
+    with ProcessCluster(1, *PATIENT, source=baseline, folder=tmp_path, redis_listen="127.0.0.1:0") as cluster:
+        first, second = (cluster.add(name).redis_url for name in ("n2", "n3"))
+        cluster.wait_converged()
+        with redis.Redis.from_url(first) as client:
+
+            def others() -> list[str]:
+                found = client.execute_command("SENTINEL", "SENTINELS", "any")
+                return [f"redis://127.0.0.1:{int(each[b'port'])}" for each in found]
+
+            wait_until(lambda: others() == [second], "n2 names n3 alone")
 
 
 def test_the_snapshots_and_journals_of_the_baseline_are_restored(tmp_path: Path, baseline: Path) -> None:

@@ -17,6 +17,7 @@ LARGE_BYTES: Final = 64 * 1024
 """Unparsed input beyond which a client may have to wait."""
 PATIENCE_SECONDS: Final = 10
 """Time to authenticate; and for which a client may hold scarce memory without making progress."""
+_NEVER: Final = 1 << 60
 _MIN_EVICTED_BYTES: Final = 8 * 1024
 _LONG_UPLOAD_PART: Final = 8
 """An upload waits for the requests in progress once it has one part in so many of the budget."""
@@ -90,6 +91,11 @@ class Clients:
         self._anonymous.setdefault(client, client.age_seconds + PATIENCE_SECONDS)
         if len(self._anonymous) > self.room():
             self.drop(next(iter(self._anonymous)), "limit")
+
+    def waive_login(self, client: Client) -> None:
+        """Lets a client stay without authentication, until newer ones need its room."""
+        if client in self._anonymous:
+            self._anonymous[client] = _NEVER
 
     def admit(self, client: Client, account: str) -> bool:
         """Admits a client, or returns False. At the limit, drops a client of the account with the most."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sized
+from contextlib import AbstractContextManager
 from functools import partial
 from time import monotonic
 from types import CoroutineType
@@ -73,6 +74,16 @@ class ReadTracker(Protocol):
     def run(self, args: list[bytes], execute: Callable[[], Reply]) -> Reply: ...
 
 
+class SentinelHooks(Protocol):
+    """The part of `discovery.sentinel.Sentinel` that the rest of the port calls."""
+
+    def check_anonymous(self, connection: Connection, args: list[bytes]) -> None: ...
+
+    def listening(
+        self, connection: Connection, name: bytes, is_pattern: bool, deliver: Callable[[str, bytes], None]
+    ) -> AbstractContextManager[None] | None: ...
+
+
 class Port:
     """The state that all connections of a node share."""
 
@@ -100,6 +111,9 @@ class Port:
         self.started_at = monotonic()
         self.tracking_table: object = None
         """The TrackingTable, which only tracking.py uses."""
+        self.directory: object = None
+        """The Directory, which only discovery/ uses."""
+        self.sentinel: SentinelHooks | None = None
         self.revise_misses: Callable[[Connection, list[Request], list[bytes]], Reply] | None = None
         """`StampedeGuard.revise`, if a namespace is protected."""
         self.tasks: set[asyncio.Task[object]] = set()
@@ -127,6 +141,8 @@ class Connection(Client):
         self.database = 0
         self.labels: dict[str, str] = {}
         """The client's "name", "lib-name" and "lib-ver"."""
+        self.master_name = b""
+        """The name in the client's latest SENTINEL command."""
         self.last_command = b"NULL"
         self.intercept: Handler | None = None
         """Gets every command instead of `execute`, as within MULTI."""
@@ -502,7 +518,9 @@ class Connection(Client):
         self._alone = args
         try:
             if self.account is None and name not in _BEFORE_AUTH:
-                raise Error(NO_AUTH)
+                if self.port.sentinel is None:
+                    raise Error(NO_AUTH)
+                self.port.sentinel.check_anonymous(self, args)
             if not self.gateway.is_open() and name not in _BEFORE_JOIN:
                 if self.intercept is not None or name == b"watch":
                     self.multi.has_failed = True  # The node may join before the rest of the transaction.

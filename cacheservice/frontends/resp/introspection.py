@@ -9,14 +9,14 @@ from itertools import chain
 from math import ceil
 
 from cacheservice.frontends.resp.connection import Connection
-from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, LOCAL_NAMES, command
+from cacheservice.frontends.resp.registry import LOCAL_COMMANDS, LOCAL_NAMES, command, find_local
 from cacheservice.frontends.resp.session import REDIS_VERSION
 from cacheservice.keys import DATABASES, namespace_of
 from cacheservice.resp.database import prefix_of
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.protocol import Error, Map, Reply, Set, Status, Verbatim
 from cacheservice.resp.scripting import declared_keys
-from cacheservice.resp.table import ALL, COMMANDS, FIRST, NONE, Keys, shown
+from cacheservice.resp.table import ALL, COMMANDS, FIRST, NONE, Command, Keys, lookup, names_in, shown
 from cacheservice.server.process.memory import resident_bytes
 from cacheservice.server.telemetry.telemetry import VERSION
 
@@ -36,6 +36,9 @@ _FLAGS: Mapping[bytes, tuple[str, ...]] = {
     **dict.fromkeys((b"flushall", b"flushdb"), ("write",)),
     **dict.fromkeys((b"keys", b"scan", b"dbsize", b"randomkey", b"evalsha_ro"), ("readonly",)),
     b"eval": (),
+    # redis-py's client for Redis Cluster does not send these without the flag.
+    **dict.fromkeys((b"publish", b"spublish"), ("pubsub",)),
+    **{kind + name: ("pubsub",) for kind in (b"", b"p", b"s") for name in (b"subscribe", b"unsubscribe")},
 }
 """Redis's flags of the commands for which they do not follow from the table."""
 
@@ -200,11 +203,24 @@ def command_list(_connection: Connection, _: list[bytes]) -> Reply:
 
 
 @command("command", -1, "As `COMMAND INFO`. There is no `COMMAND DOCS`, so redis-cli uses its built-in help.")
-@command("command|info", -2, "Has the arity, the key positions, and three flags.")
+@command("command|info", -2, "Has the arity, the key positions, and four flags.")
 def command_info(_: Connection, args: list[bytes]) -> Reply:
     if len(args) > 1 and args[1].lower() != b"info":
         raise Error(f"ERR unknown subcommand '{shown(args[1])}'. Try COMMAND HELP.")
     return [_describe(name) for name in _names(args) or _all_commands()]
+
+
+@command("command|getkeys", -3, "Lists each key once.")
+def command_getkeys(_: Connection, args: list[bytes]) -> Reply:
+    """redis-py's client for Redis Cluster asks this before each command that has a number of keys."""
+    asked, name = args[2:], args[2].lower()
+    if name not in COMMANDS and name not in LOCAL_NAMES:
+        raise Error("ERR Invalid command specified")
+    found = lookup(asked) if name in COMMANDS else find_local(asked)
+    places = _KEYS.get(name) or ((found.reads, found.writes) if isinstance(found, Command) else ())
+    if not (keys := {key for each in places for key in names_in(asked, each)}):
+        raise Error("ERR The command has no key arguments")
+    return list(dict.fromkeys(arg for arg in asked[1:] if arg in keys))
 
 
 def _all_commands() -> list[bytes]:

@@ -21,6 +21,9 @@ from cacheservice.frontends.resp import (  # noqa: F401 (they register their com
 )
 from cacheservice.frontends.resp.clients import Clients
 from cacheservice.frontends.resp.connection import Connection, Port
+from cacheservice.frontends.resp.discovery import cluster  # noqa: F401 (it registers its commands)
+from cacheservice.frontends.resp.discovery.directory import Directory
+from cacheservice.frontends.resp.discovery.sentinel import Sentinel
 from cacheservice.frontends.resp.registry import LOCAL_NAMES
 from cacheservice.frontends.resp.stampede import StampedeGuard
 from cacheservice.frontends.resp.tracking import TrackingTable
@@ -33,6 +36,7 @@ from cacheservice.server.gateway import Gateway
 from cacheservice.server.script_cache import ScriptCache
 from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
+from cacheservice.util.address import is_wildcard, join_address, split_address
 from cacheservice.util.scheduler import Scheduler
 
 KEEPALIVE_SECONDS = 300
@@ -56,7 +60,20 @@ class RedisListener(Acceptor):
         self._stats = stats
         stats.refusals.local_names = LOCAL_NAMES
         self.clients = Clients(settings.connection_limit, budget, stats, lambda: self._pool.limit_of(self))
+        self.directory = Directory()
         self._open: dict[Connection, asyncio.Future[None]] = {}
+
+    def announce(self, node_address: str, port: int) -> str:
+        """Returns the HOST:PORT that clients are told for the bound `port`; "" if the port is closed."""
+        listen, configured = self._settings.redis_listen, self._settings.redis_advertise
+        if listen is None:
+            return ""
+        host, _ = split_address(listen)
+        if is_wildcard(host):
+            host, _ = split_address(node_address)
+        address = configured or join_address(host, port)
+        self.directory.announce(address, is_configured=configured is not None)
+        return address
 
     def serve(self, gateway: Gateway, databases: DatabaseSizes, script_cache: ScriptCache) -> None:
         self.port = Port(
@@ -65,6 +82,9 @@ class RedisListener(Acceptor):
         if self._listening:
             self.port.tracking_table = TrackingTable(self.port)
             self.port.revise_misses = StampedeGuard(self.port).revise if gateway.any_load_wait else None
+            self.port.directory = self.directory
+            self.port.sentinel = sentinel = Sentinel(self.port, self.directory)
+            self.port.spawn(sentinel.run())
             self.port.spawn(self._tick())
             self.start()
 

@@ -93,7 +93,11 @@ class Subscriptions:
             connection.push(Push([kind + b"subscribe", name, self.count(kind)]))
             return
         subscription = _Subscription(self, name, kind)
-        if name == INVALIDATIONS:
+        sentinel = connection.port.sentinel
+        if events := sentinel and sentinel.listening(connection, name, is_pattern, subscription.on_message):
+            subscription.resources.enter_context(events)
+            subscription.on_begin()
+        elif name == INVALIDATIONS:
             subscription.on_begin()
         else:
             topic = prefix_to_text(Glob(name).prefix) if is_pattern else _topic(name)

@@ -96,8 +96,11 @@ def hello(connection: Connection, args: list[bytes]) -> Reply:
             raise Error(f"ERR Syntax error in HELLO option '{shown(args[at])}'")
     if token is not None:
         _log_in(connection, token)
-    if connection.account is None:
-        raise Error("NOAUTH HELLO must be called with the client already authenticated, or with AUTH")
+    if connection.account is None and connection.port.settings.redis_sentinel_auth == "required":
+        raise Error(
+            "NOAUTH HELLO must be called with the client already authenticated, or with AUTH. "
+            "For a client of Sentinel, see redis_sentinel_auth"
+        )
     connection.labels.update(labels)
     connection.version = version
     server = ["server", "redis", "version", REDIS_VERSION, "proto", version, "id", connection.id]

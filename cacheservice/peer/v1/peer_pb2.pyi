@@ -3260,6 +3260,7 @@ class Member(_message.Message):
     ABSENCES_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     CANDIDATE_SINCE_FIELD_NUMBER: _builtins.int
+    FRONT_END_ADDRESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     state: _cluster_pb2.MemberState.ValueType
@@ -3284,6 +3285,8 @@ class Member(_message.Message):
     the node id over from another one. Of two processes with one id, the one with the lower value counts, and then
     the one with the higher epoch.
     """
+    front_end_address: _builtins.str
+    """host:port at which clients reach its Redis port; empty without one, and from older versions."""
     @_builtins.property
     def colocated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -3307,10 +3310,11 @@ class Member(_message.Message):
         absences: _builtins.int = ...,
         snapshot: _builtins.int = ...,
         candidate_since: _builtins.int = ...,
+        front_end_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "candidate_since", b"candidate_since", "colocated", b"colocated", "epoch", b"epoch", "failure_domain", b"failure_domain", "incarnation", b"incarnation", "node_id", b"node_id", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "address", b"address", "candidate_since", b"candidate_since", "colocated", b"colocated", "epoch", b"epoch", "failure_domain", b"failure_domain", "front_end_address", b"front_end_address", "incarnation", b"incarnation", "node_id", b"node_id", "phase", b"phase", "protocol", b"protocol", "reason", b"reason", "replication_factor", b"replication_factor", "snapshot", b"snapshot", "state", b"state", "version", b"version", "virtual_nodes", b"virtual_nodes", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

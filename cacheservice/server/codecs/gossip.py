@@ -58,6 +58,7 @@ def member_to_proto(member: Member) -> peer_pb2.Member:
         snapshot=member.snapshot,
         candidate_since=member.candidate_since,
         colocated=member.colocated,
+        front_end_address=member.front_end_address,
     )
 
 
@@ -94,6 +95,7 @@ def member_from_proto(member: peer_pb2.Member) -> Member:
         min(member.snapshot, _MAX_COUNTER),
         member.candidate_since,
         tuple(member.colocated),
+        member.front_end_address,
     )
 
 
@@ -189,6 +191,7 @@ def _is_valid(member: peer_pb2.Member) -> bool:
         and member.phase in _PHASES
         and 0 < len(member.node_id) <= _MAX_NAME
         and _is_address(member.address)
+        and (not member.front_end_address or _is_address(member.front_end_address))
         and len(member.zone) <= _MAX_NAME
         and len(member.failure_domain) <= _MAX_NAME
         and len(member.version) <= _MAX_NAME

@@ -187,6 +187,9 @@ redis:
   # for a cluster that only replaces a Redis. With `spread`, keys use all pods, but most transactions and scripts need keys with
   # one hash tag: for gRPC callers, whose keys are in database 0, and for caches. Scripts also need settings.redis_scripts=true.
   placement: ""
+  # The HOST:PORT that clients for Redis Cluster and Sentinel are told; by default that of the Service. Set it if they are
+  # outside Kubernetes, and with TLS add the host to tls.serverAltDNSNames.
+  advertise: ""
   # Databases that are colocated although the placement is `spread`. For the reverse, set settings.namespaces.@db1.colocate=false.
   colocatedDatabases: []
   # Colocated databases for job queues. Each has a fifth of max_memory, and refuses writes instead of evicting jobs.
@@ -359,7 +362,7 @@ commonLabels: {}
 serviceAccount:
   annotations: {}
 
-# The cluster's DNS domain, for the Service's full name in the certificate.
+# The cluster's DNS domain, for the Service's full name in the certificate and in redis.advertise.
 clusterDomain: cluster.local
 
 # Only for clusters that already run with another id: pods with a new one would not join them. By default

@@ -37,6 +37,11 @@ def test_the_port_is_closed_unless_it_is_asked_for(tool: Tool, tmp_path: Path) -
     (tmp_path / "kustomization.yaml").write_text(json.dumps(overlay))
     for made in (charted(tool, "--set", OPEN), kustomized(tool, tmp_path)):
         assert (settings(made).redis_listen, settings(made).redis_placement) == ("[::]:6379", "spread")
+        host, _, port = (settings(made).redis_advertise or "").partition(":")
+        service, namespace, *_ = host.split(".")
+        assert (port, namespace.isalpha()) == ("6379", True)
+        [announced] = [each for each in of_kind(made, "Service") if each["metadata"]["name"] == service]
+        assert 6379 in [each["port"] for each in announced["spec"]["ports"]]
         queues = settings(made).namespace("@db15")
         assert (queues.colocate, queues.share, queues.policy) == (True, 0.2, "noeviction")
         assert {"name": "redis", "containerPort": 6379} in the_pod(made)[1]["ports"]

@@ -302,6 +302,30 @@ def test_a_server_that_lacks_commands_or_responds_otherwise(tmp_path: Path, rena
         server.stop()
 
 
+@pytest.mark.parametrize("is_cluster", [False, True])
+def test_a_server_without_the_commands_that_elasticache_restricts(tmp_path: Path, is_cluster: bool) -> None:
+    restricted = (
+        "BGREWRITEAOF BGSAVE CONFIG DEBUG MIGRATE PSYNC REPLICAOF SAVE SHUTDOWN SLAVEOF SYNC MODULE ACL"
+    )
+    options = [word for name in restricted.split() for word in ("--rename-command", name, "")]
+    if is_cluster:
+        options += ["--cluster-enabled", "yes", "--cluster-port", str(free_port())]
+    server = RedisProcess(tmp_path, "valkey-server", *options)
+    try:
+        if is_cluster:
+            server.client.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16_383)
+            wait_until(lambda: server.client.cluster("info")["cluster_state"] == "ok", "the cluster is up")
+        server.client.set("text", "v")
+        server.client.sadd("set", "a")
+        found = read(server.url)[0]
+        assert found.keys() == {b"text", b"set"}
+        assert collections_among(found) == {b"set": {b"a"}}
+        source = finished(server.url)
+        assert (source.gaps, source.warnings) == ([], [])
+    finally:
+        server.stop()
+
+
 def test_a_server_without_auth_does_not_get_the_password_quoted(tmp_path: Path) -> None:
     server = RedisProcess(tmp_path, "redis-server", "--rename-command", "AUTH", "")
     try:

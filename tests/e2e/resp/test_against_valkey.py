@@ -146,7 +146,7 @@ def test_command_info_has_the_same_keys_and_flags(valkey: RedisProcess, ports: l
             client.set_response_callback("COMMAND", lambda reply, **_: reply)
             rows = client.execute_command("COMMAND")
         return {
-            name: ({b"movablekeys", b"readonly", b"write"} & {*flags}, *rest[:3])
+            name: ({b"movablekeys", b"pubsub", b"readonly", b"write"} & {*flags}, *rest[:3])
             for name, _, flags, *rest in rows
         }
 

@@ -7,12 +7,10 @@ and checks its own results. Many libraries swallow errors, so the balancer also 
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import shutil
 import socket
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
@@ -25,11 +23,11 @@ import pytest
 import redis
 
 from tests.documents import ROOT, Block, Reader, blocks_of
-from tests.e2e.contrib.downloads import download_tests, uv
-from tests.e2e.go_program import BUILD_SECONDS, GO_SETTINGS, run
+from tests.e2e.contrib.downloads import download_tests
 from tests.e2e.importers.servers import RedisProcess
 from tests.e2e.processes import patient_cluster
 from tests.e2e.resp.balancer import balancer as threaded_balancer
+from tests.e2e.resp.installing import install
 from tests.effort import SOAK
 from tests.programs import installed, program
 
@@ -60,7 +58,6 @@ UNSUPPORTED = {
 """Programs that fail, with a text from their output or from an error reply. The guide explains each."""
 PROBES = re.compile(r"(?i)NOSCRIPT|ERR unknown \w+ '(maint_notifications|cluster)'|CROSSSLOT.* 'test1' ")
 """Errors that clients expect. With the last, Redisson finds out whether its scripts need hash tags."""
-QUICK_JVM = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -105,37 +102,6 @@ async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> by
             target.write(data)
             copied += data
     return copied
-
-
-def install(folder: Path) -> list[str]:
-    """Installs the dependencies into a copy of a folder of programs/. Returns the command to run it."""
-    environment = {**os.environ, **GO_SETTINGS, "MAVEN_OPTS": " ".join(QUICK_JVM)}
-
-    def build(*command: str) -> None:
-        run(list(command), folder, environment, BUILD_SECONDS)
-
-    match folder.name.removesuffix("_soak"):
-        case "python":
-            build(sys.executable, "-m", "venv", "--without-pip", ".")
-            uv("pip", "install", "-q", "--python", f"{folder}/bin/python", "-r", f"{folder}/requirements.txt")
-            return [f"{folder}/bin/python", "-E", f"{folder}/programs.py"]
-        case "go":
-            build(installed("go"), "build")
-            return [f"{folder}/programs"]
-        case "node":
-            build(installed("npm"), "install", "--no-audit", "--no-fund", "--ignore-scripts")
-            return ["node", f"{folder}/programs.mjs"]
-        case "java":
-            fetch = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
-            build(installed("mvn", "maven"), "--batch-mode", "--quiet", fetch)
-            classes = f"{folder}:{folder}/target/dependency/*"
-            javac = installed("javac", "default-jdk-headless")
-            build(javac, *(f"-J{flag}" for flag in QUICK_JVM), "-cp", classes, "Programs.java")
-            return ["java", *QUICK_JVM, "-ea", "-cp", classes, "Programs"]
-        case "php":
-            return [program("php"), "-d", "zend.assertions=1", f"{folder}/programs.php"]
-        case _:
-            return [program("ruby"), f"{folder}/programs.rb"]
 
 
 @pytest.fixture(scope="module")

@@ -22,6 +22,7 @@ def test_workers_follow_each_other() -> None:
         health_listen="0.0.0.0:7800",
         http_listen="0.0.0.0:7900",
         redis_listen="0.0.0.0:6379",
+        redis_advertise="cache:16379",
         redis_placement="spread",
         workers=3,
         max_memory=100 * MiB,
@@ -32,6 +33,7 @@ def test_workers_follow_each_other() -> None:
     assert [worker.listen for worker in workers] == ["0.0.0.0:7700", "0.0.0.0:7701", "0.0.0.0:7702"]
     assert [worker.health_listen for worker in workers] == [f"0.0.0.0:{port}" for port in (7800, 7801, 7802)]
     assert [worker.http_listen for worker in workers] == [f"0.0.0.0:{port}" for port in (7900, 7901, 7902)]
+    assert [worker.redis_advertise for worker in workers] == ["cache:16379", "cache:16380", "cache:16381"]
     assert [worker.redis_listen for worker in workers] == [f"0.0.0.0:{port}" for port in (6379, 6380, 6381)]
     assert [worker.advertise for worker in workers] == ["[::1]:17700", "[::1]:17701", "[::1]:17702"]
     assert {worker.max_memory for worker in workers} == {100 * MiB // 3}

@@ -118,6 +118,9 @@ spec:
             {{- if ($.Values.redis).enabled }}
             - name: CACHESERVICE_REDIS_LISTEN
               value: "[::]:6379"
+            # For clients of Redis Cluster and Sentinel. Unlike a pod's address, this one lasts, and is in the certificate.
+            - name: CACHESERVICE_REDIS_ADVERTISE
+              value: {{ .Values.redis.advertise | default (printf "%s.%s.svc.%s:6379" (include "cacheservice.fullname" .) .Release.Namespace .Values.clusterDomain) | quote }}
             {{- end }}
             {{- if (($.Values.redis).passwordSecret).name }}
             - name: CACHESERVICE_REDIS_PASSWORD_FILE

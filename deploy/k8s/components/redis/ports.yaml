@@ -10,6 +10,14 @@ spec:
           env:
             - name: CACHESERVICE_REDIS_LISTEN
               value: "[::]:6379"
+            # Repeated, because these variables come first, and $(NAME) expands only those that are defined earlier.
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            # The Service, for clients of Redis Cluster and Sentinel. Change it if you rename that.
+            - name: CACHESERVICE_REDIS_ADVERTISE
+              value: cacheservice.$(POD_NAMESPACE).svc:6379
             # Keys use all nodes. If the cluster only replaces a Redis, begin with colocated instead.
             - name: CACHESERVICE_REDIS_PLACEMENT
               value: spread

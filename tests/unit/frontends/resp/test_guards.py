@@ -67,6 +67,14 @@ async def guarded(
         yield cluster
 
 
+async def test_the_events_of_sentinel_need_no_right(guarded: RedisCluster, tls: ssl.SSLContext) -> None:
+    redis = await guarded.connect(ssl=tls)
+    _, master, refused, subscribed = await redis.pipeline(
+        "AUTH shop", "SENTINEL GET-MASTER-ADDR-BY-NAME any", "SUBSCRIBE +news", "SUBSCRIBE +switch-master"
+    )
+    assert (master[0], refused[:6], subscribed[0]) == (b"127.0.0.1", "NOPERM", b"subscribe")
+
+
 async def test_scripts_and_listings_have_the_callers_rights(
     guarded: RedisCluster, tls: ssl.SSLContext
 ) -> None:

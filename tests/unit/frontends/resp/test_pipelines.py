@@ -52,13 +52,13 @@ async def test_both_ports_have_the_same_entries(cluster: RedisCluster, redis: Re
 
 async def test_an_error_affects_only_its_command(redis: RedisClient) -> None:
     assert await redis.pipeline(
-        "SET a 1", "SET a 2 EX 0", "SETEX a 01 2", "GET", "CLUSTER SHARDS", "GET a"
+        "SET a 1", "SET a 2 EX 0", "SETEX a 01 2", "GET", "XINFO STREAM", "GET a"
     ) == [
         b"OK",
         "ERR invalid expire time in 'set' command",
         "ERR value is not an integer or out of range",
         "ERR wrong number of arguments for 'get' command",
-        "ERR unknown command 'CLUSTER', with args beginning with: 'SHARDS' ",
+        "ERR unknown command 'XINFO', with args beginning with: 'STREAM' ",
         b"1",
     ]
 

@@ -85,7 +85,7 @@ async def test_refusals_in_scripts_count_even_if_they_are_swallowed() -> None:
 async def test_errors_of_redis_and_probes_do_not_count(cluster: RedisCluster, redis: RedisClient) -> None:
     await redis("SET a text")
     commands = "LPOP a", "INCR a", "GET", "SET a b c", "EXEC", "SELECT 99", "HELLO 4", "CLIENT CACHING yes"
-    probes = "CLUSTER SLOTS", "COMMAND DOCS", "CLIENT MAINT_NOTIFICATIONS ON", "DELEX a IFEQ b"
+    probes = "CLUSTER SHARDS", "COMMAND DOCS", "CLIENT MAINT_NOTIFICATIONS ON", "DELEX a IFEQ b"
     assert all(isinstance(reply, str) for reply in await redis.pipeline(*commands, *probes))
     assert not await refused(cluster)
 
