@@ -1,3 +1,5 @@
+package cacheservice;
+
 import static cacheservice.v1.MemberPhase.*;
 import static cacheservice.v1.MemberState.*;
 import static java.nio.charset.StandardCharsets.UTF_8;
@@ -14,13 +16,13 @@ import java.util.function.*;
 import java.util.logging.Logger;
 import java.util.stream.*;
 
-/** A channel that sends each unary call with a {@code key} to that key's primary. See docs/guides/other-languages.md. */
-public final class Router extends Channel implements AutoCloseable {
+/** A channel that sends each unary call with a {@code key} to that key's primary. See docs/reference/stubs.md. */
+public final class PrimaryRouter extends Channel implements AutoCloseable {
   private static final Set<String> READS =
       Set.of("Get", "HashGet", "ListRange", "SetContains", "SetMembers", "SortedSetRange", "SortedSetScores");
   private static final long SLOW_MS = 250;
   private static final Metadata.Key<String> CLUSTER = Metadata.Key.of("cacheservice-cluster", Metadata.ASCII_STRING_MARSHALLER);
-  private static final Logger LOG = Logger.getLogger(Router.class.getName());
+  private static final Logger LOG = Logger.getLogger(PrimaryRouter.class.getName());
 
   private final Channel any;
   private final Function<String, ManagedChannelBuilder<?>> builder;
@@ -31,15 +33,16 @@ public final class Router extends Channel implements AutoCloseable {
   }, new ThreadPoolExecutor.DiscardPolicy());
   private final Map<List<String>, Link> links = new HashMap<>();
   private volatile Routes routes = new Routes(new Ring(Topology.getDefaultInstance()), Map.of());
+  private volatile Topology topology = Topology.getDefaultInstance();
 
   /**
    * @param any reaches any node, with the service config. Its owner closes it.
    * @param builder begins a channel to a target, with the credentials of {@code any}.
    */
-  public Router(Channel any, Function<String, ManagedChannelBuilder<?>> builder) {
+  public PrimaryRouter(Channel any, Function<String, ManagedChannelBuilder<?>> builder) {
     this.any = any;
     this.builder = builder;
-    timer.scheduleWithFixedDelay(() -> describe(any, this::update, status -> LOG.info("no topology: " + status)), 0, 2, SECONDS);
+    timer.scheduleWithFixedDelay(this::refresh, 0, 2, SECONDS);
     timer.scheduleWithFixedDelay(this::probe, SLOW_MS, SLOW_MS, MILLISECONDS);
   }
 
@@ -51,7 +54,39 @@ public final class Router extends Channel implements AutoCloseable {
 
   @Override public synchronized void close() {
     timer.shutdown();
-    links.values().forEach(link -> link.channel.shutdown());
+    links.values().forEach(link -> link.channel.shutdownNow());
+  }
+
+  static ManagedChannel connect(Function<String, ManagedChannelBuilder<?>> builder, String address) {
+    // No retry policy, which would repeat writes. Round robin reconnects at once when a node ends an old connection.
+    return builder.apply("dns:///" + address.replace("[", "%5B").replace("]", "%5D"))
+        .defaultServiceConfig(Map.of(
+            "loadBalancingPolicy", "round_robin", "healthCheckConfig", Map.of("serviceName", "cacheservice.v1.CacheService")))
+        .disableServiceConfigLookUp()
+        .keepAliveTime(10, SECONDS)
+        .keepAliveTimeout(5, SECONDS)
+        .maxInboundMessageSize(32 << 20)
+        .build();
+  }
+
+  /** The latest topology with a majority; empty before the first. */
+  Topology topology() { return topology; }
+
+  /** The channels to two members that are usable, chosen at random. */
+  List<Channel> someMembers() { return routes.shuffled().limit(2).<Channel>map(link -> link.channel).toList(); }
+
+  /** The members are asked too, since the application's addresses may all be those of nodes that have gone. */
+  private void refresh() {
+    Runnable askMembers = () -> someMembers().forEach(member -> describe(member, view -> {
+      if (view.getClusterId().equals(topology.getClusterId())) update(view);
+    }, status -> {}));
+    describe(any, view -> {
+      if (view.getLacksMajority()) askMembers.run();
+      else update(view);
+    }, status -> {
+      LOG.fine("no topology: " + status);
+      askMembers.run();
+    });
   }
 
   private void describe(Channel channel, Consumer<Topology> then, Consumer<Status> otherwise) {
@@ -75,6 +110,7 @@ public final class Router extends Channel implements AutoCloseable {
         if (routes.ring.epoch != topology.getRingEpoch()) LOG.info("bypassing " + member.getNodeId() + ": " + error);
       }
     }
+    this.topology = topology;
     routes = new Routes(routes.ring.epoch == topology.getRingEpoch() ? routes.ring : new Ring(topology), alive);
     for (var each = links.values().iterator(); each.hasNext(); ) {
       var link = each.next();
@@ -127,12 +163,18 @@ public final class Router extends Channel implements AutoCloseable {
   }
 
   private record Routes(Ring ring, Map<String, Link> alive) {
-    /** Returns null if the request has no key, or no member is usable. */
+    Stream<Link> shuffled() {
+      var links = new ArrayList<>(alive.values());
+      java.util.Collections.shuffle(links);
+      return links.stream().filter(Link::isUsable);
+    }
+
+    /** Any member serves a request without a key. Returns null if none is usable. */
     Link choose(Object request, Link failed) {
       if (!(request instanceof Message message)) return null;
       var field = message.getDescriptorForType().findFieldByName("key");
-      if (field == null || !(message.getField(field) instanceof String key)) return null;
-      return ring.clockwise(key).map(alive::get).filter(link -> link != null && link != failed && link.isUsable()).findFirst().orElse(null);
+      var links = field != null && message.getField(field) instanceof String key ? ring.clockwise(key).map(alive::get) : shuffled();
+      return links.filter(link -> link != null && link != failed && link.isUsable()).findFirst().orElse(null);
     }
   }
 
@@ -148,15 +190,7 @@ public final class Router extends Channel implements AutoCloseable {
     Link(String clusterId, Member member) {
       this.clusterId = clusterId;
       nodeId = member.getNodeId();
-      // No retry policy, which would repeat writes. Round robin reconnects at once when a node ends an old connection.
-      channel = builder.apply("dns:///" + member.getAddress().replace("[", "%5B").replace("]", "%5D"))
-          .defaultServiceConfig(Map.of(
-              "loadBalancingPolicy", "round_robin", "healthCheckConfig", Map.of("serviceName", "cacheservice.v1.CacheService")))
-          .disableServiceConfigLookUp()
-          .keepAliveTime(10, SECONDS)
-          .keepAliveTimeout(5, SECONDS)
-          .maxInboundMessageSize(32 << 20)
-          .build();
+      channel = connect(builder, member.getAddress());
     }
 
     boolean isUsable() { return probed.isOk() && channel.getState(true) == ConnectivityState.READY; }
@@ -166,6 +200,7 @@ public final class Router extends Channel implements AutoCloseable {
       if (calls.isEmpty() && Set.of(ConnectivityState.IDLE, ConnectivityState.CONNECTING).contains(channel.getState(true))) return;
       nextProbe = Deadline.after(1, SECONDS);
       hasFailedCall = false;
+      channel.resetConnectBackoff(); // It grows to two minutes.
       describe(channel, view -> {
         boolean fits = view.getClusterId().equals(clusterId) && view.getNodeId().equals(nodeId) && !view.getLacksMajority();
         judge(fits ? Status.OK : Status.FAILED_PRECONDITION.withDescription("another node, or one without a majority"));
@@ -183,7 +218,7 @@ public final class Router extends Channel implements AutoCloseable {
   private final class Call<Q, R> extends ClientCall<Q, R> {
     final MethodDescriptor<Q, R> method;
     final CallOptions options;
-    final boolean isRead, isWrite;
+    final boolean isRouted, isRead, isWrite;
     Listener<R> listener;
     Metadata headers;
     Q request;
@@ -194,6 +229,8 @@ public final class Router extends Channel implements AutoCloseable {
     Call(MethodDescriptor<Q, R> method, CallOptions options) {
       this.method = method;
       this.options = options;
+      // The other services answer for the node that is called.
+      isRouted = Set.of(CacheServiceGrpc.SERVICE_NAME, CollectionServiceGrpc.SERVICE_NAME).contains(method.getServiceName());
       isRead = READS.contains(method.getBareMethodName());
       isWrite = !isRead && !"GetOrLease".equals(method.getBareMethodName());
     }
@@ -212,7 +249,7 @@ public final class Router extends Channel implements AutoCloseable {
 
     synchronized boolean send(Link failed) {
       if (isCancelled) return false;
-      var link = attempts++ < (isRead ? 1 : 2) ? routes.choose(request, failed) : null;
+      var link = isRouted && attempts++ < (isRead ? 1 : 2) ? routes.choose(request, failed) : null;
       var attempt = link == null ? null : new Attempt(link);
       var call = current = link == null ? any.newCall(method, options) : attempt.call;
       var copy = new Metadata();

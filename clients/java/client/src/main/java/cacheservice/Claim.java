@@ -1,0 +1,177 @@
+package cacheservice;
+
+import static cacheservice.Nodes.SECOND;
+import static cacheservice.v1.ErrorKind.*;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import cacheservice.LocalLoads.Outcome;
+import cacheservice.Nodes.Kind;
+import cacheservice.v1.*;
+import com.google.protobuf.ByteString;
+import io.grpc.Context;
+import io.grpc.MethodDescriptor;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
+
+/**
+ * A cached value, or the duty to load it while other callers wait. If {@link #mustLoad}, end the claim with
+ * {@link #fill}, {@link #fail}, {@link #skip} or {@link #abandon}, from any thread. Only the first of these has an effect.
+ * They work even if the thread is interrupted or the caller's gRPC context is cancelled, and their futures never fail.
+ */
+public final class Claim<T> implements AutoCloseable {
+  private static final Context.Key<Claim<?>> CURRENT = Context.key("cacheservice-claim");
+
+  private final Claiming<T> caller;
+  private final CacheClient client;
+  private final Cached<T> found;
+  private final ByteString token;
+  private final boolean isRecentlyChanged;
+  private final CompletableFuture<Outcome> localLoad;
+  private final AtomicBoolean isOpen = new AtomicBoolean();
+  /** Complete when the node knows of the lease's end, or will not be told. */
+  final CompletableFuture<Void> released = new CompletableFuture<>();
+  private final long start = System.nanoTime();
+
+  Claim(Claiming<T> caller, Cached<T> found, GetOrLeaseResponse response, CompletableFuture<Outcome> localLoad) {
+    this.caller = caller;
+    this.found = found;
+    this.localLoad = localLoad;
+    client = caller.client;
+    token = response.getLeaseToken();
+    isRecentlyChanged = response.getRecentlyChanged();
+    isOpen.set(mustLoad());
+    if (token.isEmpty()) return;
+    client.leases.add(this);
+    released.thenRun(() -> client.leases.remove(this));
+    client.nodes.unlessDone(released, (long) (Math.max(60, caller.options.lease) * SECOND), () -> released.complete(null));
+  }
+
+  /** The claim whose loader is running in the current gRPC context. */
+  public static Optional<Claim<?>> current() { return Optional.ofNullable(CURRENT.get()); }
+
+  static List<String> enclosingKeys(CacheClient client) {
+    var keys = new ArrayList<String>();
+    for (var claim = CURRENT.get(); claim != null; claim = CURRENT.get(claim.caller.context)) {
+      if (claim.client == client && claim.isOpen.get()) keys.add(claim.caller.key);
+    }
+    return keys;
+  }
+
+  public boolean mustLoad() { return !token.isEmpty() || localLoad != null; }
+
+  /** The cached value, which is null if the row does not exist. It is an error to ask if {@link #mustLoad}. */
+  public T value() {
+    if (mustLoad()) throw new IllegalStateException(caller.key + " has to be loaded");
+    return found.value();
+  }
+
+  /** Whether to query the primary database, because its replicas may still have the old row. */
+  public boolean isRecentlyChanged() { return isRecentlyChanged; }
+
+  /** The caller's context, marked as this claim's. Run the loader in it, so that its own loads count as nested. */
+  public Context context() { return caller.context.withValue(CURRENT, this); }
+
+  /**
+   * Stores the loaded value, or null for a row that does not exist, unless the key has changed meanwhile. If the caller
+   * has left, the loader may have been cut short, and the claim is abandoned instead.
+   */
+  public CompletableFuture<Void> fill(T value) {
+    if (hasCallerLeft()) return abandon();
+    SetRequest.Builder entry;
+    try {
+      if (!isOpen.get() || caller.options.unless.test(value)) return skip("the application has refused the value");
+      entry = caller.options.request(caller.key, value, client.compressAbove);
+    } catch (RuntimeException | Error error) {
+      Log.warn("unencodable", caller.key + " is not cached: " + error);
+      return skip("the value cannot be encoded");
+    }
+    if (!end(new Outcome(entry.build(), null, true))) return completedFuture(null);
+    return awaited(tell(CacheServiceGrpc.getSetMethod(), entry.setLeaseToken(token).build(), error -> {
+      Log.warn("refused", caller.key + " is not cached: " + error.getMessage());
+      return release(ReleaseLeaseRequest.newBuilder().setNotCacheable("the value was refused: " + error.reason()));
+    }, 0)).thenApply(response -> null);
+  }
+
+  /** Reports a value that is not to be cached, so that the waiting callers load side by side. */
+  public CompletableFuture<Void> skip(String reason) {
+    if (!end(new Outcome(null, null, true))) return completedFuture(null);
+    return awaited(release(ReleaseLeaseRequest.newBuilder().setNotCacheable(reason))).thenApply(response -> null);
+  }
+
+  /** Reports the loader's error. The result is the entry to return in its place, if there is one. */
+  public CompletableFuture<Optional<Cached<T>>> fail(Throwable thrown) {
+    var error = Nodes.unwrapped(thrown);
+    var known = client.kindOf(error);
+    boolean isStopped = hasCallerLeft() || error instanceof InterruptedException || error instanceof CancellationException;
+    if (isStopped && known != ERROR_KIND_ANSWER) return abandon().thenApply(unused -> Optional.empty());
+    var kind = known == ERROR_KIND_OTHER && caller.options.staleIfError > 0 ? ERROR_KIND_OUTAGE : known;
+    boolean isSlow = kind != ERROR_KIND_ANSWER && System.nanoTime() - start >= SECOND / 2;
+    if (!end(new Outcome(null, isSlow ? kind : null, true))) return completedFuture(Optional.empty());
+    var text = error.toString();
+    var request = ReleaseLeaseRequest.newBuilder().setError(text.substring(0, Math.min(text.length(), 1_024))).setErrorKind(kind);
+    return awaited(release(request.addAllTags(caller.options.tags))).thenApply(response -> {
+      var fallback = (response == null ? ReleaseLeaseResponse.getDefaultInstance() : response).getFallback();
+      return Optional.ofNullable(Values.decodeOrMiss(caller.key, fallback.getOutcome(), fallback.getValue(), caller.options.codec))
+          .or(() -> Optional.ofNullable(found))
+          .filter(old -> kind == ERROR_KIND_OUTAGE || kind == ERROR_KIND_OTHER && !old.isStale())
+          .map(old -> {
+            Log.warn("fallback", "the cached value of " + caller.key + " is served in place of " + text);
+            return old;
+          });
+    });
+  }
+
+  /** Passes the duty on to the next caller. */
+  public CompletableFuture<Void> abandon() {
+    return end(Outcome.NONE) ? awaited(release(ReleaseLeaseRequest.newBuilder())).thenApply(response -> null) : completedFuture(null);
+  }
+
+  /** Abandons the claim if it has not ended, without waiting. */
+  @Override public void close() { abandon(); }
+
+  private boolean hasCallerLeft() { return caller.context.isCancelled() || Thread.currentThread().isInterrupted(); }
+
+  /** Returns whether there is a lease to end. */
+  private boolean end(Outcome outcome) {
+    if (!isOpen.getAndSet(false)) return false;
+    if (localLoad != null) localLoad.complete(outcome);
+    return localLoad == null;
+  }
+
+  private CompletableFuture<ReleaseLeaseResponse> release(ReleaseLeaseRequest.Builder request) {
+    return tell(CacheServiceGrpc.getReleaseLeaseMethod(), request.setKey(caller.key).setLeaseToken(token).build(), error -> {
+      Log.warn("release", "the lease of " + caller.key + " was not released: " + error.getMessage());
+      return request.getTagsCount() > 0 ? release(request.clearTags()) : completedFuture(null);
+    }, 0);
+  }
+
+  private interface Refusal {
+    CompletableFuture<?> handle(CacheServiceException error);
+  }
+
+  /** The result is null unless the node has responded. If none was reached, the call is repeated in the background. */
+  private <Q, R> CompletableFuture<R> tell(MethodDescriptor<Q, R> method, Q request, Refusal refusal, int repeats) {
+    return client.nodes.call(method, Kind.PLAIN, client.nodes.timeout, request).handle((response, error) -> {
+      if (Nodes.isTransient(error) && repeats < 3) {
+        client.nodes.unlessDone(released, (SECOND / 8) << 2 * repeats, () -> tell(method, request, refusal, repeats + 1));
+        return completedFuture(response);
+      }
+      var handled = error == null || Nodes.isTransient(error) ? completedFuture(null) : refusal.handle((CacheServiceException) error);
+      if (error == null || Nodes.isTransient(error)) released.complete(null);
+      return handled.thenApply(unused -> response);
+    }).thenCompose(next -> next);
+  }
+
+  /** The caller waits for the node for at most half of its remaining time, and not at all during an outage. */
+  private <R> CompletableFuture<R> awaited(CompletableFuture<R> call) {
+    if (client.nodes.isDown()) return completedFuture(null);
+    var result = new CompletableFuture<R>();
+    call.whenComplete((response, error) -> result.complete(response));
+    client.nodes.unlessDone(result, Nodes.timeLeft(caller.context, 2 * client.nodes.timeout) / 2, () -> result.complete(null));
+    return result;
+  }
+}

@@ -1,0 +1,179 @@
+package cacheservice;
+
+import static cacheservice.Nodes.MS;
+import static cacheservice.Nodes.SECOND;
+import static cacheservice.v1.GetOutcome.*;
+
+import cacheservice.CacheServiceException.*;
+import cacheservice.LocalLoads.Outcome;
+import cacheservice.Nodes.Kind;
+import cacheservice.v1.*;
+import io.grpc.Context;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.BiConsumer;
+
+/** One caller's way to a value, or to the duty to load it. The rules are those of docs/design/loading.md. */
+final class Claiming<T> {
+  /** How long a loader waits for another load, and any caller for a permit. */
+  private static final long PATIENCE = 10 * SECOND;
+
+  final CacheClient client;
+  final String key;
+  final EntryOptions<T> options;
+  final Context context = Context.current();
+  final List<String> enclosing;
+  final CompletableFuture<Claim<T>> result;
+  private final Nodes nodes;
+  private final long deadline;
+
+  Claiming(CacheClient client, String key, EntryOptions<T> options) {
+    this.client = client;
+    this.key = key;
+    this.options = options;
+    nodes = client.nodes;
+    result = nodes.newFuture();
+    enclosing = Claim.enclosingKeys(client);
+    deadline = System.nanoTime() + Nodes.timeLeft(context, options.maxWait > 0 ? (long) (options.maxWait * SECOND) : client.maxWait);
+  }
+
+  CompletableFuture<Claim<T>> start() {
+    Context.CancellationListener listener = cancelled -> fail(left() > 0 ? new Cancelled("the caller has left") : late());
+    context.addListener(listener, nodes.executor);
+    result.whenComplete((claim, error) -> context.removeListener(listener));
+    if (enclosing.contains(Nodes.checked(key))) fail(new RecursiveLoad("the loader of " + key + " has asked for that key"));
+    else ask(0);
+    return result;
+  }
+
+  private long left() { return deadline - System.nanoTime(); }
+
+  private DeadlineExceeded late() { return new DeadlineExceeded("the wait for " + key + " has ended; another caller may be loading it"); }
+
+  /** What the caller chains to the result runs in its context, so that a loader's next load is still a nested one. */
+  private void deliver(Claim<T> claim) { context.run(() -> { if (!result.complete(claim)) claim.abandon(); }); }
+
+  private void fail(Throwable error) { context.run(() -> result.completeExceptionally(error)); }
+
+  private <R> void then(CompletableFuture<R> step, BiConsumer<R, Throwable> next) {
+    step.whenComplete((value, error) -> {
+      try {
+        next.accept(value, Nodes.unwrapped(error));
+      } catch (Throwable thrown) {
+        fail(thrown);
+      }
+    });
+  }
+
+  private void ask(int undecodable) {
+    if (result.isDone()) return;
+    if (nodes.isDown() || undecodable == 3) {
+      loadLocally(0, 0);
+      return;
+    }
+    // Two loaders may be waiting for each other.
+    boolean givesUp = !enclosing.isEmpty() && left() > PATIENCE && !needsPermit();
+    var request = GetOrLeaseRequest.newBuilder().setKey(key).setLeaseSeconds(options.lease).addAllLoadingKeys(enclosing).build();
+    var call = nodes.call(CacheServiceGrpc.getGetOrLeaseMethod(), Kind.WAITING, givesUp ? PATIENCE : left(), request);
+    var answer = new CompletableFuture<GetOrLeaseResponse>();
+    call.whenComplete((response, error) -> {
+      if (error != null) answer.completeExceptionally(error);
+      else if (!answer.complete(response)) new Claim<>(this, null, response, null).abandon();
+    });
+    // The nodes get half of the time of a caller with a deadline, but a node that makes it wait for a load gets all.
+    long quarter = Nodes.timeLeft(context, Long.MAX_VALUE) / 4;
+    watch(answer, Math.min(250 * MS, quarter), Math.min(quarter, 2 * nodes.timeout));
+    then(answer, (response, error) -> {
+      if (error == null) use(response, undecodable);
+      else if (error instanceof DeadlineExceeded && !givesUp || error instanceof Overloaded && left() < nodes.timeout) fail(error);
+      else if (Nodes.isTransient(error) || error instanceof Internal || error instanceof ResourceExhausted) loadLocally(0, 0);
+      else fail(error);
+    });
+  }
+
+  /** A node that hangs looks like one that waits for a load, so only a probe can end the call. */
+  private void watch(CompletableFuture<?> answer, long delay, long limit) {
+    Runnable giveUp = () -> answer.completeExceptionally(new Unavailable("no node responds"));
+    nodes.unlessDone(answer, delay, () -> {
+      var probe = nodes.probe();
+      nodes.unlessDone(probe, limit, giveUp);
+      probe.thenAcceptAsync(responds -> {
+        if (responds) watch(answer, SECOND, 2 * nodes.timeout);
+        else giveUp.run();
+      }, nodes.executor);
+    });
+  }
+
+  private boolean needsPermit() {
+    var origin = originOf(key);
+    return origin.getMaxConcurrentLoads() > 0 && enclosing.stream().map(this::originOf).noneMatch(origin::equals);
+  }
+
+  private OriginSettings originOf(String key) {
+    var origins = nodes.router.topology().getOriginsList();
+    return origins.stream().filter(origin -> origin.getNamespacesList().contains(CacheClient.namespaceOf(key))).findFirst()
+        .orElse(origins.isEmpty() ? OriginSettings.getDefaultInstance() : origins.get(0));
+  }
+
+  private void use(GetOrLeaseResponse response, int undecodable) {
+    Cached<T> found;
+    try {
+      found = Values.decodeOrMiss(key, response.getOutcome(), response.getValue(), options.codec);
+    } catch (Error error) {
+      new Claim<>(this, null, response, null).abandon();
+      throw error;
+    }
+    if (found != null || !response.getLeaseToken().isEmpty()) {
+      deliver(new Claim<>(this, found, response, null));
+      return;
+    }
+    // Only the undecodable version is deleted: another caller may have replaced it, or be loading.
+    long limit = Math.min(nodes.timeout, left() / 2);
+    var deleted = nodes.call(CacheServiceGrpc.getGetMethod(), Kind.PLAIN, limit, GetRequest.newBuilder().setKey(key).build())
+        .thenCompose(entry -> entry.getVersion() == 0 || !entry.getValue().equals(response.getValue())
+            ? CompletableFuture.completedFuture(null)
+            : client.delete(DeleteRequest.newBuilder().setKey(key).setIfVersion(entry.getVersion()), limit));
+    then(deleted, (unused, error) -> ask(error == null ? undecodable + 1 : 3));
+  }
+
+  /** Follows "Within a process" in docs/reference/client-protocol.md. The counts are of the loads that were waited for. */
+  private void loadLocally(int unshared, int slowFailures) {
+    if (result.isDone()) return;
+    var own = new CompletableFuture<Outcome>();
+    var other = unshared < 2 ? client.localLoads.running.putIfAbsent(key, own) : null;
+    if (other == null) {
+      begin(own);
+      return;
+    }
+    var ended = new CompletableFuture<Outcome>();
+    nodes.unlessDone(ended, left(), () -> fail(late()));
+    other.thenAcceptAsync(ended::complete, nodes.executor);
+    then(ended, (outcome, unused) -> {
+      client.localLoads.running.remove(key, other);
+      var entry = outcome.entry();
+      var found = entry == null ? null
+          : Values.decodeOrMiss(key, entry.getAbsent() ? GET_OUTCOME_ABSENT : GET_OUTCOME_HIT, entry.getValue(), options.codec);
+      if (found != null) {
+        deliver(new Claim<>(this, found, GetOrLeaseResponse.getDefaultInstance(), null));
+      } else if (outcome.slowFailure() != null && slowFailures == 1) {
+        var kind = outcome.slowFailure() == ErrorKind.ERROR_KIND_OTHER ? Map.of("error_kind", "OTHER") : Map.<String, String>of();
+        fail(new LoadFailed(key + " could not be loaded: two loads in a row have failed slowly").with(kind));
+      } else {
+        loadLocally(unshared + (outcome.decides() ? 1 : 0), slowFailures + (outcome.slowFailure() != null ? 1 : 0));
+      }
+    });
+  }
+
+  private void begin(CompletableFuture<Outcome> load) {
+    load.whenComplete((outcome, error) -> client.localLoads.running.remove(key, load));
+    result.whenComplete((claim, error) -> { if (error != null) load.complete(Outcome.NONE); });
+    var permit = enclosing.isEmpty() ? client.localLoads.admit(load) : CompletableFuture.<Void>completedFuture(null);
+    var why = key + " could not be loaded: no node responds, and " + client.localLoads.limit + " loads are running";
+    nodes.unlessDone(permit, Math.min(PATIENCE, left() - left() / 10), () -> fail(new OriginBusy(why)));
+    permit.thenRunAsync(() -> {
+      nodes.unlessDone(load, options.lease > 0 ? (long) (options.lease * SECOND) : PATIENCE, () -> load.complete(Outcome.NONE));
+      deliver(new Claim<>(this, null, GetOrLeaseResponse.getDefaultInstance(), load));
+    }, nodes.executor);
+  }
+}

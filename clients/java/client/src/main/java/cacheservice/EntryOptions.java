@@ -1,0 +1,80 @@
+package cacheservice;
+
+import cacheservice.CacheServiceException.InvalidArgument;
+import cacheservice.v1.SetRequest;
+import java.time.Duration;
+import java.util.Collection;
+import java.util.List;
+import java.util.Objects;
+import java.util.function.Consumer;
+import java.util.function.Predicate;
+
+/**
+ * How a value is stored and loaded. Each method returns a changed copy. Times are rounded up to milliseconds. One that
+ * is zero or not given stands for the setting of the key's namespace, and a negative one is refused.
+ */
+public final class EntryOptions<T> implements Cloneable {
+  final ValueCodec<T> codec;
+  double ttl, stale, staleIfError, absentTtl, lease, maxWait;
+  List<String> tags = List.of();
+  Predicate<? super T> unless = value -> false;
+
+  private EntryOptions(ValueCodec<T> codec) { this.codec = Objects.requireNonNull(codec); }
+
+  public static <T> EntryOptions<T> of(ValueCodec<T> codec) { return new EntryOptions<>(codec); }
+
+  public ValueCodec<T> codec() { return codec; }
+
+  /** How long the value is fresh. */
+  public EntryOptions<T> ttl(Duration time) { return with(copy -> copy.ttl = seconds("ttl", time)); }
+
+  /** How long after that it is still served while one caller refreshes it. */
+  public EntryOptions<T> stale(Duration time) { return with(copy -> copy.stale = seconds("stale", time)); }
+
+  /** How long after its time to live it replaces a loader's error, unless that is an answer such as "no rows". */
+  public EntryOptions<T> staleIfError(Duration time) { return with(copy -> copy.staleIfError = seconds("staleIfError", time)); }
+
+  /** How long null is cached. */
+  public EntryOptions<T> absentTtl(Duration time) { return with(copy -> copy.absentTtl = seconds("absentTtl", time)); }
+
+  /** The longest that a load may take, from 0.1 seconds to an hour. After that, one more caller loads. */
+  public EntryOptions<T> lease(Duration time) { return with(copy -> copy.lease = seconds("lease", time)); }
+
+  /** Replaces the client's limit on the wait for other callers' loads. */
+  public EntryOptions<T> maxWait(Duration time) { return with(copy -> copy.maxWait = seconds("maxWait", time)); }
+
+  /** Up to 16 tags of up to 128 bytes each. */
+  public EntryOptions<T> tags(Collection<String> tags) { return with(copy -> copy.tags = List.copyOf(tags)); }
+
+  public EntryOptions<T> tags(String... tags) { return tags(List.of(tags)); }
+
+  /** A loaded value for which this holds is returned, but neither cached nor shared. It also gets null. */
+  public EntryOptions<T> unless(Predicate<? super T> predicate) { return with(copy -> copy.unless = predicate); }
+
+  SetRequest.Builder request(String key, T value, int compressAbove) {
+    var request = SetRequest.newBuilder().setKey(Nodes.checked(key)).addAllTags(tags);
+    if (value == null) return request.setAbsent(true).setTtlSeconds(absentTtl);
+    try {
+      request.setValue(Values.wrap(codec.encode(value), compressAbove));
+    } catch (Exception error) {
+      throw (InvalidArgument) new InvalidArgument("the value of " + key + " cannot be encoded: " + error).initCause(error);
+    }
+    return request.setTtlSeconds(ttl).setStaleSeconds(stale).setStaleIfErrorSeconds(staleIfError);
+  }
+
+  static double seconds(String name, Duration time) {
+    if (time.isNegative() || time.toDays() > 3_650) throw new InvalidArgument(name + " must be from 0 to ten years, got " + time);
+    return time.plusNanos(999_999).toMillis() / 1e3;
+  }
+
+  @SuppressWarnings("unchecked")
+  private EntryOptions<T> with(Consumer<EntryOptions<T>> change) {
+    try {
+      var copy = (EntryOptions<T>) clone();
+      change.accept(copy);
+      return copy;
+    } catch (CloneNotSupportedException impossible) {
+      throw new AssertionError(impossible);
+    }
+  }
+}

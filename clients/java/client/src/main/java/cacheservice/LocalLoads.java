@@ -1,0 +1,47 @@
+package cacheservice;
+
+import cacheservice.v1.ErrorKind;
+import cacheservice.v1.SetRequest;
+import java.util.*;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+
+/** The loads that run without a lease, which the callers of one process share, and their permits. */
+final class LocalLoads {
+  /**
+   * @param entry null if the load has nothing to share
+   * @param slowFailure null unless it has failed slowly, with an error that is no answer
+   * @param decides false if it was abandoned or is overdue
+   */
+  record Outcome(SetRequest entry, ErrorKind slowFailure, boolean decides) {
+    static final Outcome NONE = new Outcome(null, null, false);
+  }
+
+  final Map<String, CompletableFuture<Outcome>> running = new ConcurrentHashMap<>();
+  private final Set<CompletableFuture<Outcome>> holders = new HashSet<>();
+  private final Map<CompletableFuture<Outcome>, CompletableFuture<Void>> queue = new LinkedHashMap<>();
+  final int limit;
+
+  LocalLoads(int limit) { this.limit = limit; }
+
+  /** Returns a future for a permit. The load holds it, or its place in the queue, until it is complete. */
+  CompletableFuture<Void> admit(CompletableFuture<Outcome> load) {
+    var permit = new CompletableFuture<Void>();
+    synchronized (this) {
+      queue.put(load, permit);
+    }
+    grant(null);
+    load.whenComplete((outcome, error) -> grant(load));
+    return permit;
+  }
+
+  private synchronized void grant(CompletableFuture<Outcome> ended) {
+    queue.remove(ended);
+    holders.remove(ended);
+    while (holders.size() < limit && !queue.isEmpty()) {
+      var next = queue.keySet().iterator().next();
+      holders.add(next);
+      queue.remove(next).complete(null);
+    }
+  }
+}
