@@ -12,7 +12,8 @@ import pytest_asyncio
 from cacheservice import Client
 from cacheservice.testing import LocalCluster
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, started
-from clients.conformance.languages import BUILDERS
+from clients.conformance.languages import BUILDERS, STUB_BUILDERS
+from clients.conformance.left_out import reason_to_leave_out
 from clients.conformance.stored import LEASE_MS
 
 _CHOSEN = (each.partition("=") for each in os.environ.get("ADAPTERS", ",".join(BUILDERS)).split(","))
@@ -22,7 +23,16 @@ COMMANDS = {language: shlex.split(command) for language, _, command in _CHOSEN}
 
 @pytest.fixture(scope="session")
 def commands() -> dict[str, list[str]]:
-    return {language: command or BUILDERS[language]() for language, command in COMMANDS.items()}
+    builders = BUILDERS | STUB_BUILDERS
+    return {language: command or builders[language]() for language, command in COMMANDS.items()}
+
+
+def pytest_runtest_setup(item: pytest.Function) -> None:
+    if "commands" not in item.fixturenames:
+        return
+    one = item.callspec.params.get("adapter") if hasattr(item, "callspec") else None
+    if STUB_BUILDERS.keys() & ({one} if one else COMMANDS) and (reason := reason_to_leave_out(item)):
+        pytest.skip(f"a client on the public stubs {reason}")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

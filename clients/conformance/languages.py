@@ -6,7 +6,7 @@ import fcntl
 import sys
 from collections.abc import Callable
 
-from tests.e2e import go_program, ts_package
+from tests.e2e import go_program, java_program, ts_package
 
 
 def python() -> list[str]:
@@ -26,5 +26,11 @@ def typescript() -> list[str]:
     return ["node", str(ts_package.build() / "test/adapter.js")]
 
 
+def java(main: str = "ConformanceAdapter") -> list[str]:
+    return java_program.command(main)
+
+
 BUILDERS: dict[str, Callable[[], list[str]]] = {"python": python, "go": go, "typescript": typescript}
 """By language, a function that builds the adapter and returns its command."""
+STUB_BUILDERS: dict[str, Callable[[], list[str]]] = {"java": java}
+"""The same for clients on the public stubs. They run only if ADAPTERS names them, and without left_out.py."""

@@ -14,7 +14,7 @@ from typing import Any
 import grpc
 
 from clients.conformance.adapter import WAIT_SECONDS
-from clients.conformance.languages import go
+from clients.conformance.languages import go, java
 from clients.conformance.responses import catalog_pb2 as pb
 
 
@@ -27,6 +27,7 @@ BUILDERS: dict[str, Callable[[], list[str]]] = {
     "python-aio": partial(python, "aio"),
     "python-mixed": partial(python, "mixed"),
     "go": partial(go, "responses"),
+    "java": partial(java, "grpc.CatalogServer"),
 }
 """By name, a function that builds the server and returns its command."""
 

@@ -23,7 +23,8 @@ from clients.conformance.responses.servers import BUILDERS, Origin, Result, Serv
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
-_CHOSEN = (each.partition("=") for each in os.environ.get("SERVERS", ",".join(BUILDERS)).split(","))
+_USUAL = ",".join(name for name in BUILDERS if name != "java")  # That is for `make java`.
+_CHOSEN = (each.partition("=") for each in os.environ.get("SERVERS", _USUAL).split(","))
 COMMANDS = {name: shlex.split(command) for name, _, command in _CHOSEN}
 WAYS = {"return": pb.Ending.WAY_RETURN, "abort": pb.Ending.WAY_ABORT}
 both_ways = pytest.mark.parametrize("way", WAYS.values(), ids=list(WAYS))

@@ -47,6 +47,12 @@
       <optional>true</optional>
     </dependency>
     <dependency>
+      <groupId>io.opentelemetry</groupId>
+      <artifactId>opentelemetry-sdk-testing</artifactId>
+      <version>${opentelemetry.version}</version>
+      <scope>test</scope>
+    </dependency>
+    <dependency>
       <groupId>org.junit.jupiter</groupId>
       <artifactId>junit-jupiter</artifactId>
       <version>${junit.version}</version>
@@ -87,6 +93,23 @@
                 <include>cacheservice/v1/collections.proto</include>
                 <include>cacheservice/v1/options.proto</include>
               </includes>
+            </configuration>
+          </execution>
+          <execution>
+            <id>conformance</id>
+            <goals>
+              <goal>test-compile</goal>
+              <goal>test-compile-custom</goal>
+            </goals>
+            <configuration>
+              <protoTestSourceRoot>${project.basedir}/../../..</protoTestSourceRoot>
+              <includes>
+                <include>clients/conformance/responses/*.proto</include>
+              </includes>
+              <additionalProtoPathElements>
+                <additionalProtoPathElement>${project.basedir}/../../../proto</additionalProtoPathElement>
+              </additionalProtoPathElements>
+              <attachProtoSources>false</attachProtoSources>
             </configuration>
           </execution>
         </executions>

@@ -42,7 +42,7 @@ public final class CacheClient implements AutoCloseable {
     private final List<String> addresses;
     private final List<ErrorClassifier> classifiers = new ArrayList<>();
     private ChannelCredentials credentials = InsecureChannelCredentials.create();
-    private String token;
+    private String token, serverName;
     private Duration timeout = Duration.ofSeconds(2), maxWait = Duration.ofSeconds(60);
     private int maxLoadsInOutage = 16, compressAbove = Integer.MAX_VALUE;
 
@@ -61,6 +61,12 @@ public final class CacheClient implements AutoCloseable {
       } catch (IOException error) {
         throw new UncheckedIOException(error);
       }
+    }
+
+    /** The name in the nodes' certificates, if they have the setting {@code tls_server_name}. */
+    public Builder serverName(String name) {
+      serverName = name;
+      return this;
     }
 
     /** The application's token, which needs TLS. */
@@ -123,7 +129,7 @@ public final class CacheClient implements AutoCloseable {
   private CacheClient(Builder builder) {
     var headers = new Metadata();
     if (builder.token != null) headers.put(Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER), "Bearer " + builder.token);
-    nodes = new Nodes(builder.addresses, builder.credentials, headers, builder.timeout.toNanos());
+    nodes = new Nodes(builder.addresses, builder.credentials, builder.serverName, headers, builder.timeout.toNanos());
     localLoads = new LocalLoads(builder.maxLoadsInOutage);
     maxWait = builder.maxWait.toNanos();
     compressAbove = builder.compressAbove;

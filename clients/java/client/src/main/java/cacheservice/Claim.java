@@ -133,7 +133,10 @@ public final class Claim<T> implements AutoCloseable {
   /** Abandons the claim if it has not ended, without waiting. */
   @Override public void close() { abandon(); }
 
-  private boolean hasCallerLeft() { return caller.context.isCancelled() || Thread.currentThread().isInterrupted(); }
+  /** A loader's own gRPC call may notice the deadline before the context does. */
+  private boolean hasCallerLeft() {
+    return caller.context.isCancelled() || Nodes.timeLeft(caller.context, 1) <= 0 || Thread.currentThread().isInterrupted();
+  }
 
   /** Returns whether there is a lease to end. */
   private boolean end(Outcome outcome) {

@@ -59,6 +59,9 @@ public final class KeyTemplate {
   /** The text of a key before, between and after the placeholders. */
   public List<String> literals() { return List.copyOf(keyLiterals); }
 
+  /** The code points that are percent-encoded in values, apart from the percent sign. */
+  public List<Integer> separators() { return escaped.stream().filter(each -> each != '%').toList(); }
+
   /** Returns a key of at most 1,024 bytes. */
   public String key(Object... values) { return shortened(wholeKey(values), 1_020, 959); }
 

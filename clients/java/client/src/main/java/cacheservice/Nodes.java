@@ -45,7 +45,7 @@ final class Nodes {
 
   private record Reading(long clockMs, long receivedAt) {}
 
-  Nodes(List<String> addresses, ChannelCredentials credentials, Metadata headers, long timeout) {
+  Nodes(List<String> addresses, ChannelCredentials credentials, String serverName, Metadata headers, long timeout) {
     this.timeout = timeout;
     var classLoader = Thread.currentThread().getContextClassLoader();
     ThreadFactory threads = task -> {
@@ -57,10 +57,11 @@ final class Nodes {
     executor = new ThreadPoolExecutor(0, Integer.MAX_VALUE, 60, SECONDS, new SynchronousQueue<>(), threads, (task, pool) -> task.run());
     timer = new ScheduledThreadPoolExecutor(1, threads, new ThreadPoolExecutor.DiscardPolicy());
     timer.setRemoveOnCancelPolicy(true);
-    Function<String, ManagedChannelBuilder<?>> builder = target -> Grpc.newChannelBuilder(target, credentials)
-        .executor(executor)
-        .proxyDetector(address -> null)
-        .intercept(MetadataUtils.newAttachHeadersInterceptor(headers));
+    Function<String, ManagedChannelBuilder<?>> builder = target -> {
+      var channel = Grpc.newChannelBuilder(target, credentials);
+      if (serverName != null) channel.overrideAuthority(serverName);
+      return channel.executor(executor).proxyDetector(address -> null).intercept(MetadataUtils.newAttachHeadersInterceptor(headers));
+    };
     seeds = addresses.stream().map(address -> PrimaryRouter.connect(builder, address)).toList();
     router = new PrimaryRouter(new Seeds(), builder);
   }

@@ -1,3 +1,5 @@
+package cacheservice;
+
 import cacheservice.v1.*;
 import com.google.gson.Gson;
 import com.google.gson.reflect.TypeToken;
@@ -11,7 +13,7 @@ import java.util.concurrent.*;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Function;
 
-/** {@code Routed HOST:PORT SERVICE_CONFIG CA TOKEN} drives a Router for test_router.py. Commands and results are lines of JSON. */
+/** {@code Routed HOST:PORT SERVICE_CONFIG CA TOKEN} drives a PrimaryRouter for test_java_router.py. Commands and results are lines of JSON. */
 public class Routed {
   static final Gson JSON = new Gson();
   static final Channel NOWHERE = Grpc.newChannelBuilder("127.0.0.1:1", InsecureChannelCredentials.create()).build();
@@ -63,12 +65,12 @@ public class Routed {
     };
   }
 
-  static Object run(Router router, String command, List<String> args) throws Exception {
+  static Object run(PrimaryRouter router, String command, List<String> args) throws Exception {
     switch (command) {
       case "positions":
-        return args.stream().map(new Router.Ring(Topology.getDefaultInstance())::position).map(Long::toUnsignedString).toList();
+        return args.stream().map(new PrimaryRouter.Ring(Topology.getDefaultInstance())::position).map(Long::toUnsignedString).toList();
       case "primaries":
-        var ring = new Router.Ring(Topology.parseFrom(HexFormat.of().parseHex(args.get(0))));
+        var ring = new PrimaryRouter.Ring(Topology.parseFrom(HexFormat.of().parseHex(args.get(0))));
         return args.stream().skip(1).map(key -> ring.clockwise(key).findFirst().get()).toList();
       case "direct":
         return args.stream().filter(key -> get(router, key).getHops() == 0).count();
@@ -108,7 +110,7 @@ public class Routed {
     Function<String, ManagedChannelBuilder<?>> builder = target ->
         Grpc.newChannelBuilder(target, tls).overrideAuthority("cacheservice").intercept(MetadataUtils.newAttachHeadersInterceptor(headers));
     var channel = builder.apply("dns:///" + args[0]).defaultServiceConfig(config).disableServiceConfigLookUp().build();
-    try (var router = new Router(channel, target -> builder.apply(target).intercept(spy(target)))) {
+    try (var router = new PrimaryRouter(channel, target -> builder.apply(target).intercept(spy(target)))) {
       for (var input = new Scanner(System.in); input.hasNextLine(); ) {
         var words = List.of(JSON.fromJson(input.nextLine(), String[].class));
         System.out.println(JSON.toJson(run(router, words.get(0), words.subList(1, words.size()))));

@@ -1,10 +1,8 @@
-"""Router.java of the Java recipe, as an application with a token. Certificates name no addresses."""
+"""The Java client's PrimaryRouter, as an application with a token. Certificates name no addresses."""
 
 from __future__ import annotations
 
 import json
-import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -22,12 +20,10 @@ from cacheservice.testing import ProcessCluster, free_port, wait_until
 from cacheservice.v1.cluster_pb2 import MEMBER_PHASE_SERVING, MEMBER_STATE_ALIVE, Topology
 from tests.certificates import Authority
 from tests.documents import ROOT
+from tests.e2e import java_program
 from tests.e2e.processes import wait_settled
-from tests.programs import program
 
-RECIPE = "clients/stubs/java"
 CONFIG = ROOT / "clients/service-config.json"
-QUICK_JVM = "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"
 TOKEN = "a-token-of-the-shop-that-is-long-enough"
 ACCESS = f"""
 [nodes]
@@ -66,23 +62,9 @@ class Routed:
         wait_until(lambda: all(self.ask("direct", key) for key in KEYS), "all reads are direct")
 
 
-def build(folder: Path) -> str:
-    """Returns the class path. Compiles only two of the proto files, to save time."""
-    protos = [f"proto/cacheservice/v1/{name}.proto" for name in ("cache", "cluster")]
-    for path in (f"{RECIPE}/pom.xml", f"{RECIPE}/src/main/java/Router.java", *protos):
-        (folder / path).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / path, folder / path)
-    project = folder / RECIPE
-    shutil.copy(ROOT / "tests/e2e/java_client/Routed.java", project / "src/main/java")
-    program("javac")
-    maven = [program("mvn"), "--batch-mode", "--quiet", "compile", "dependency:copy-dependencies"]
-    subprocess.run(maven, cwd=project, env=os.environ | {"MAVEN_OPTS": " ".join(QUICK_JVM)}, check=True)
-    return f"{project}/target/classes:{project}/target/dependency/*"
-
-
 @pytest.fixture
 def routed(tmp_path: Path) -> Iterator[Routed]:
-    java = [program("java"), *QUICK_JVM, f"-Djdk.net.hosts.file={tmp_path}/hosts", "-cp", build(tmp_path)]
+    java = java_program.command("Routed", f"-Djdk.net.hosts.file={tmp_path}/hosts")
     tls = replace(Authority().issue(tmp_path / "tls", "cacheservice"), server_name="cacheservice")
     (tmp_path / "access.toml").write_text(ACCESS)
     (tmp_path / "hosts").write_text("".join(f"127.0.0.{number} headless\n" for number in (1, 2, 3)))
@@ -101,7 +83,7 @@ def routed(tmp_path: Path) -> Iterator[Routed]:
             cluster.add(f"n{number}", listen=f"127.0.0.{number}:{port}", wait=False)
         cluster.wait_converged()
         wait_settled(cluster.nodes)
-        command = [*java, "Routed", f"headless:{port}", str(CONFIG), str(tls.ca), TOKEN]
+        command = [*java, f"headless:{port}", str(CONFIG), str(tls.ca), TOKEN]
         process = stack.enter_context(subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True))
         stack.callback(process.kill)
         yield Routed(process, cluster)
@@ -153,7 +135,7 @@ def check_calls_that_are_not_repeated(routed: Routed) -> None:
     response, tried = routed.call("Set", "jobs:1")
     assert (response.partition(":")[0], len(tried)) == ("PERMISSION_DENIED", 1)
     response, tried = routed.call("BatchGet", "user:slow")
-    assert ("Ada" in response, tried) == (True, [])
+    assert ("Ada" in response, len(tried)) == (True, 1)
 
 
 def check_shed_calls(routed: Routed) -> None:

@@ -1,0 +1,95 @@
+package cacheservice.grpc;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import cacheservice.CacheServiceException;
+import cacheservice.CacheServiceException.*;
+import cacheservice.Claim;
+import cacheservice.ValueCodec;
+import com.google.protobuf.Any;
+import com.google.protobuf.Duration;
+import com.google.protobuf.Message;
+import com.google.rpc.RetryInfo;
+import io.grpc.*;
+import io.grpc.protobuf.StatusProto;
+import java.io.ByteArrayInputStream;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.logging.Logger;
+
+/** A call that is answered from the cache, or whose handler is the key's loader. */
+final class CachedCall<Q, R> extends HeldCall<Q, R> {
+  private static final Metadata.Key<String> PUSHBACK = Metadata.Key.of("grpc-retry-pushback-ms", Metadata.ASCII_STRING_MARSHALLER);
+  private static final AtomicLong WARNED_IN_MINUTE = new AtomicLong(Long.MIN_VALUE);
+
+  /** Null if the call bypasses the cache. */
+  private volatile Claim<R> claim;
+  private boolean isPending;
+
+  CachedCall(ResponseCacheInterceptor owner, MethodPolicy policy, ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
+    super(owner, policy, call, headers, next);
+  }
+
+  @Override void serve(Message fields) {
+    var key = policy.keyOf(fields, headers);
+    if (key != null) {
+      var tags = policy.tagsOf(fields);
+      var method = call.getMethodDescriptor();
+      var codec = ValueCodec.<R>of(each -> method.streamResponse(each).readAllBytes(), bytes -> method.parseResponse(new ByteArrayInputStream(bytes)));
+      isPending = owner.invalidations.covers(key, tags);
+      try { // While an invalidation is pending, nobody shares the load, but it needs a permit of the same origin.
+        claim = owner.client.claim(isPending ? key + "#" + UUID.randomUUID() : key, policy.options(codec).tags(tags));
+      } catch (LoadFailed | DeadlineExceeded | Cancelled | Overloaded error) {
+        refuse(error);
+        return;
+      } catch (CacheServiceException error) {
+        long minute = System.nanoTime() / 60_000_000_000L;
+        if (WARNED_IN_MINUTE.getAndSet(minute) != minute) Logger.getLogger("cacheservice").warning("calls bypass the cache: " + error);
+      }
+    }
+    if (claim == null) runHandler();
+    else if (claim.mustLoad()) claim.context().run(this::runHandler);
+    else send(cached(claim.value()), "hit", "hit");
+  }
+
+  @Override CompletableFuture<Boolean> handlerEnded(Reply<R> reply) {
+    if (claim == null) return completedFuture(send(reply, "bypass", "fwd=bypass"));
+    var status = reply.status();
+    if (status.isOk() || status.getCode() == Status.Code.NOT_FOUND && policy.cache.getNotFoundTtlSeconds() > 0 && reply.thrown() == null) {
+      var ended = isPending ? claim.skip("the key's invalidation is pending") : claim.fill(reply.response());
+      return ended.thenApply(unused -> send(reply, "miss", "fwd=miss"));
+    }
+    // The nodes show the error to other callers, so a status goes without its message.
+    boolean isException = status.getCode() == Status.Code.UNKNOWN && status.getCause() != null;
+    var error = isException ? status.getCause() : status.getCode().toStatus().asRuntimeException();
+    return claim.fail(error).thenApply(old -> {
+      if (old.isPresent()) return send(cached(old.get().value()), "stale", "fwd=stale");
+      return error instanceof LoadFailed nested ? refuse(nested) : send(reply, "miss", "fwd=miss");
+    });
+  }
+
+  @Override void handlerCancelled() {
+    if (claim != null) claim.abandon();
+  }
+
+  private Reply<R> cached(R response) {
+    return response == null ? Reply.of(Status.NOT_FOUND.withDescription("not found")) : new Reply<>(null, response, Status.OK, new Metadata(), null);
+  }
+
+  /** Says nothing of the cause, which may be another caller's error. */
+  private boolean refuse(CacheServiceException error) {
+    if (error instanceof DeadlineExceeded || error instanceof Cancelled) {
+      var status = error instanceof Cancelled ? Status.CANCELLED : Status.DEADLINE_EXCEEDED;
+      return send(Reply.of(status.withDescription("the response was not loaded in time")), "refused", "detail=refused");
+    }
+    long seconds = error instanceof LoadFailed failed ? Math.max(1, failed.retryAfter().plusMillis(999).toSeconds()) : 1;
+    var refusal = StatusProto.toStatusException(com.google.rpc.Status.newBuilder()
+        .setCode(Status.Code.UNAVAILABLE.value())
+        .setMessage("the response cannot be loaded now; retry in " + seconds + " s")
+        .addDetails(Any.pack(RetryInfo.newBuilder().setRetryDelay(Duration.newBuilder().setSeconds(seconds)).build()))
+        .build());
+    refusal.getTrailers().put(PUSHBACK, String.valueOf(seconds * 1_000));
+    return send(new Reply<>(null, null, refusal.getStatus(), refusal.getTrailers(), null), "refused", "detail=refused");
+  }
+}

@@ -1,0 +1,40 @@
+package cacheservice.grpc;
+
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+
+import cacheservice.grpc.Invalidations.Name;
+import com.google.protobuf.Message;
+import io.grpc.*;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+
+/** A call that removes what its handler may have changed, before the reply is sent. */
+final class InvalidatingCall<Q, R> extends HeldCall<Q, R> {
+  private final List<Name> names = new ArrayList<>();
+
+  InvalidatingCall(ResponseCacheInterceptor owner, MethodPolicy policy, ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
+    super(owner, policy, call, headers, next);
+  }
+
+  @Override void serve(Message fields) {
+    policy.keysRemovedBy(fields).forEach(key -> names.add(new Name(key, false)));
+    policy.tagsOf(fields).forEach(tag -> names.add(new Name(tag, true)));
+    runHandler();
+  }
+
+  @Override CompletableFuture<Boolean> handlerEnded(Reply<R> reply) {
+    var code = reply.status().getCode();
+    if (code == Status.Code.UNAUTHENTICATED || code == Status.Code.PERMISSION_DENIED) {
+      return CompletableFuture.completedFuture(send(reply, "skipped", null));
+    }
+    long left = context.getDeadline() == null ? Long.MAX_VALUE : context.getDeadline().timeRemaining(NANOSECONDS);
+    if (code != Status.Code.OK && (left <= 0 || context.isCancelled())) owner.invalidations.removeLater(names);
+    return owner.invalidations.remove(names, Math.max(100_000_000, left / 2)).thenApply(isDone -> send(reply, isDone ? "done" : "deferred", null));
+  }
+
+  @Override void handlerCancelled() {
+    owner.invalidations.remove(names, 100_000_000);
+    owner.invalidations.removeLater(names);
+  }
+}

@@ -1,0 +1,111 @@
+package cacheservice.grpc;
+
+import static cacheservice.grpc.FieldTemplate.require;
+
+import cacheservice.CacheClient;
+import cacheservice.v1.CachePolicy;
+import cacheservice.v1.InvalidationPolicy;
+import cacheservice.v1.Options;
+import com.google.protobuf.DescriptorProtos.MethodOptions;
+import com.google.protobuf.Descriptors.FileDescriptor;
+import com.google.protobuf.Descriptors.MethodDescriptor;
+import com.google.protobuf.ExtensionRegistry;
+import com.google.protobuf.InvalidProtocolBufferException;
+import com.google.protobuf.Message;
+import io.grpc.Metadata;
+import io.grpc.ServerCall;
+import io.grpc.ServerCallHandler;
+import io.grpc.ServerInterceptor;
+import io.opentelemetry.api.OpenTelemetry;
+import java.util.*;
+
+/**
+ * Caches the responses of a gRPC service, as its proto files declare. See docs/guides/grpc-services.md.
+ *
+ * <p>A hit skips the handler and all later interceptors, so authentication must run before this one. A call waits for
+ * the cache in its own thread, so the server must not use {@code directExecutor()}.
+ */
+public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCloseable {
+  final CacheClient client;
+  final Metrics metrics;
+  final Invalidations invalidations;
+  /** By gRPC's name, such as shop.Catalog/GetProduct. */
+  final Map<String, MethodPolicy> methods;
+
+  /** @param files those that define the server's services, such as {@code ShopProto.getDescriptor()} */
+  public static Builder builder(CacheClient client, FileDescriptor... files) { return new Builder(client, files); }
+
+  public static final class Builder {
+    private final CacheClient client;
+    private final Map<String, MethodDescriptor> descriptors = new TreeMap<>();
+    private final Map<String, List<Message>> policies = new TreeMap<>();
+    private Metrics metrics = new Metrics();
+
+    private Builder(CacheClient client, FileDescriptor[] files) {
+      this.client = client;
+      Arrays.stream(files).flatMap(file -> file.getServices().stream()).flatMap(service -> service.getMethods().stream())
+          .forEach(method -> descriptors.put(method.getFullName(), method));
+    }
+
+    /** Replaces the options of a method such as {@code shop.Catalog.GetProduct}, whose proto file you cannot change. */
+    public Builder cache(String method, CachePolicy policy) { return add(method, policy); }
+
+    /** Like {@link #cache}, for a method that changes what others return. */
+    public Builder invalidate(String method, InvalidationPolicy policy) { return add(method, policy); }
+
+    public Builder metrics(OpenTelemetry telemetry) {
+      metrics = Metrics.of(telemetry);
+      return this;
+    }
+
+    /** @throws IllegalArgumentException with the method's name and what to change, if a policy breaks a rule */
+    public ResponseCacheInterceptor build() {
+      policies.keySet().forEach(name -> require(descriptors.containsKey(name), "there is no method " + name + " among " + descriptors.keySet()));
+      var methods = new LinkedHashMap<String, MethodPolicy>();
+      descriptors.forEach((name, method) -> {
+        try {
+          var own = policies.containsKey(name) ? policies.get(name) : declared(method);
+          if (!own.isEmpty()) methods.put(method.getService().getFullName() + "/" + method.getName(), new MethodPolicy(method, own));
+        } catch (IllegalArgumentException | InvalidProtocolBufferException error) {
+          throw new IllegalArgumentException(name + ": " + error.getMessage());
+        }
+      });
+      require(!methods.isEmpty(), "no method has a policy: pass files that have the option (cacheservice.v1.cache), or call cache()");
+      methods.values().forEach(each -> methods.values().forEach(each::keepApartFrom));
+      return new ResponseCacheInterceptor(this, methods);
+    }
+
+    private Builder add(String method, Message policy) {
+      policies.computeIfAbsent(method, name -> new ArrayList<>()).add(Objects.requireNonNull(policy));
+      return this;
+    }
+
+    /** Parses the options again, because a descriptor that was built at run time may lack our extensions. */
+    private static List<Message> declared(MethodDescriptor method) throws InvalidProtocolBufferException {
+      var registry = ExtensionRegistry.newInstance();
+      Options.registerAllExtensions(registry);
+      var options = MethodOptions.parseFrom(method.getOptions().toByteString(), registry);
+      var found = new ArrayList<Message>();
+      if (options.hasExtension(Options.cache)) found.add(options.getExtension(Options.cache));
+      if (options.hasExtension(Options.invalidate)) found.add(options.getExtension(Options.invalidate));
+      return found;
+    }
+  }
+
+  private ResponseCacheInterceptor(Builder builder, Map<String, MethodPolicy> methods) {
+    this.methods = methods;
+    client = builder.client;
+    metrics = builder.metrics;
+    invalidations = new Invalidations(client, metrics);
+  }
+
+  @Override public <Q, R> ServerCall.Listener<Q> interceptCall(ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
+    var policy = methods.get(call.getMethodDescriptor().getFullMethodName());
+    if (policy == null) return next.startCall(call, headers);
+    call.request(2); // A second request is an error, which only shows if it is asked for.
+    return policy.cache == null ? new InvalidatingCall<>(this, policy, call, headers, next) : new CachedCall<>(this, policy, call, headers, next);
+  }
+
+  /** Makes the last attempt at invalidations that have failed. Call it after the server has stopped, and before closing the client. */
+  @Override public void close() { invalidations.close(); }
+}

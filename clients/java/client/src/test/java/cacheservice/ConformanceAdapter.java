@@ -1,0 +1,185 @@
+package cacheservice;
+
+import static cacheservice.v1.CacheServiceGrpc.*;
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import cacheservice.v1.*;
+import com.google.gson.*;
+import io.grpc.Context;
+import io.grpc.MethodDescriptor;
+import io.grpc.Status;
+import java.io.*;
+import java.net.ConnectException;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.*;
+import java.util.concurrent.*;
+import java.util.function.Function;
+
+/** The adapter of clients/conformance. Writes that the library lacks go through its retries, which is what they test. */
+public class ConformanceAdapter {
+  static final Gson JSON = new GsonBuilder().setStrictness(Strictness.STRICT).serializeNulls().disableHtmlEscaping().create();
+  static final JsonElement UNENCODABLE = new JsonPrimitive("unencodable");
+  static final ValueCodec<JsonElement> CODEC = ValueCodec.of(value -> {
+    if (value == UNENCODABLE) throw new IOException("unencodable");
+    return JSON.toJson(value).getBytes(UTF_8);
+  }, bytes -> Objects.requireNonNull(JSON.fromJson(ValueCodec.text().decode(bytes), JsonElement.class)));
+  static final PrintStream OUT = new PrintStream(new FileOutputStream(FileDescriptor.out), true, UTF_8);
+  static final ScheduledExecutorService TIMER = Executors.newScheduledThreadPool(1);
+  static final Map<Long, Context.CancellableContext> CALLS = new ConcurrentHashMap<>();
+  static final Map<Long, CompletableFuture<Request>> LOADS = new ConcurrentHashMap<>();
+  static volatile CacheClient client;
+
+  static class HttpError extends Exception {
+    final int status;
+
+    HttpError(String text, int status) {
+      super(text);
+      this.status = status;
+    }
+  }
+
+  record Request(JsonObject fields) {
+    boolean has(String name) { return fields.has(name) && !fields.get(name).isJsonNull(); }
+    boolean is(String name) { return has(name) && fields.get(name).getAsBoolean(); }
+    String text(String name) { return has(name) ? fields.get(name).getAsString() : ""; }
+    long number(String name) { return has(name) ? fields.get(name).getAsLong() : 0; }
+    Duration time(String name) { return Duration.ofMillis(number(name)); }
+    JsonElement value() { return has("value") ? fields.get("value") : null; }
+    List<String> texts(String name) { return has(name) ? List.of(JSON.fromJson(fields.get(name), String[].class)) : List.of(); }
+
+    EntryOptions<JsonElement> options() {
+      return EntryOptions.of(CODEC).ttl(time("ttl_ms")).stale(time("stale_ms")).staleIfError(time("stale_if_error_ms"))
+          .absentTtl(time("absent_ttl_ms")).maxWait(time("wait_ms")).tags(texts("tags"));
+    }
+  }
+
+  public static void main(String[] args) throws IOException {
+    var threads = Executors.newCachedThreadPool();
+    new BufferedReader(new InputStreamReader(System.in, UTF_8)).lines().forEach(line -> {
+      var request = new Request(JSON.fromJson(line, JsonObject.class));
+      var context = request.has("deadline_ms")
+          ? Context.ROOT.withDeadlineAfter(request.number("deadline_ms"), TimeUnit.MILLISECONDS, TIMER) : Context.ROOT.withCancellation();
+      CALLS.put(request.number("id"), context);
+      threads.execute((request.is("deaf") ? context.fork() : context).wrap(() -> respond(request, context)));
+    });
+    System.exit(0);
+  }
+
+  static void respond(Request request, Context context) {
+    var response = new HashMap<String, Object>(Map.of("id", request.number("id")));
+    try {
+      response.put("result", run(request.text("op"), request.text("key"), request));
+    } catch (CacheServiceException error) {
+      response.putAll(Map.of("error", error.reason(), "message", error.getMessage()));
+    } catch (Exception error) {
+      response.putAll(Map.of("error", "LOADER_ERROR", "message", String.valueOf(error.getMessage())));
+    }
+    // As in a gRPC handler, a result reaches no caller that has cancelled.
+    if (context.isCancelled() && context.cancellationCause() == null) response.put("error", "CANCELLED");
+    CALLS.remove(request.number("id"));
+    OUT.println(JSON.toJson(response));
+  }
+
+  static Object run(String op, String key, Request request) throws Exception {
+    switch (op) {
+      case "open" -> open(request);
+      case "close" -> client.close();
+      case "cancel" -> Optional.ofNullable(CALLS.get(request.number("call"))).ifPresent(call -> call.cancel(null));
+      case "loaded" -> LOADS.remove(request.number("call")).complete(request);
+      case "set_many" -> client.setAll(request.fields.getAsJsonObject("values").asMap(), request.options());
+      case "copy" -> {
+        if (request.is("message")) copy(key, request.text("to"), ValueCodec.protobuf(Attempt.parser()));
+        else copy(key, request.text("to"), CODEC);
+      }
+      default -> { return result(op, key, request); }
+    }
+    return null;
+  }
+
+  static Object result(String op, String key, Request request) throws Exception {
+    return switch (op) {
+      case "get" -> client.get(key, CODEC);
+      case "lookup" -> client.lookup(key, CODEC).map(found -> found.value() == null ? "absent" : "hit").orElse("miss");
+      case "get_many" -> client.getAll(request.has("keys") ? request.texts("keys") : List.of(key), CODEC);
+      case "get_or_load" -> client.getOrLoad(key, request.options(), () -> load(request.number("id")));
+      case "delete_many" -> client.deleteAll(request.texts("keys"));
+      case "invalidate_tag" -> client.invalidateTag(request.text("tag"));
+      case "invalidate_prefix" -> !request.has("over_ms") ? client.invalidatePrefix(request.text("prefix")) : write(getInvalidatePrefixMethod(),
+          attempt -> InvalidatePrefixRequest.newBuilder().setPrefix(request.text("prefix")).setOverSeconds(request.number("over_ms") / 1e3).build()).getRemoved();
+      case "delete" -> !request.has("if_version") ? client.delete(key) : DeleteOutcome.DELETE_OUTCOME_DELETED == write(getDeleteMethod(),
+          attempt -> DeleteRequest.newBuilder().setKey(key).setIfVersion(Long.parseUnsignedLong(request.text("if_version"))).setAttempt(attempt).build()).getOutcome();
+      case "set" -> set(key, request);
+      case "touch" -> TouchOutcome.TOUCH_OUTCOME_TOUCHED == write(getTouchMethod(),
+          attempt -> TouchRequest.newBuilder().setKey(key).setTtlSeconds(request.number("ttl_ms") / 1e3).setAttempt(attempt).build()).getOutcome();
+      case "increment" -> String.valueOf(write(getIncrementMethod(),
+          attempt -> IncrementRequest.newBuilder().setKey(key).setDelta(request.number("delta")).setAttempt(attempt).build()).getValue());
+      case "rate_limit" -> {
+        var decision = write(getRateLimitMethod(), attempt -> RateLimitRequest.newBuilder().setKey(key)
+            .setLimit((int) request.number("limit")).setPeriodSeconds(request.number("period_ms") / 1e3).setAttempt(attempt).build());
+        yield Map.of("allowed", decision.getAllowed(), "remaining", decision.getRemaining());
+      }
+      default -> throw new UnsupportedOperationException(op);
+    };
+  }
+
+  static void open(Request request) {
+    var builder = CacheClient.builder(request.texts("targets")).timeout(request.time("timeout_ms")).compressAbove((int) request.number("compress_above"));
+    if (request.has("ca_file")) builder.tls(new File(request.text("ca_file")));
+    if (request.has("token")) builder.token(request.text("token"));
+    if (request.has("wait_ms")) builder.maxWait(request.time("wait_ms"));
+    if (request.has("outage_text")) builder.isOutage(error -> error.toString().contains(request.text("outage_text")) ? true : null);
+    if (request.has("answer_text")) builder.isOutage(error -> error.toString().contains(request.text("answer_text")) ? false : null);
+    client = builder.classifier(error -> error instanceof HttpError http ? ErrorClassifier.ofHttpStatus(http.status) : null).build();
+  }
+
+  static <T> void copy(String key, String to, ValueCodec<T> codec) {
+    client.set(to, client.lookup(key, codec).orElseThrow().value(), EntryOptions.of(codec));
+  }
+
+  static String set(String key, Request request) {
+    if (request.is("if_absent")) {
+      if (!client.setIfAbsent(key, request.value(), request.options())) return null;
+      return Long.toUnsignedString(newBlockingStub(client.channel()).get(GetRequest.newBuilder().setKey(key).build()).getVersion());
+    }
+    if (!request.is("if_present") && !request.has("if_version")) return Long.toUnsignedString(client.set(key, request.value(), request.options()));
+    var set = request.options().request(key, request.value(), client.compressAbove).setIfPresent(true);
+    if (request.has("if_version")) set.setIfVersion(Long.parseUnsignedLong(request.text("if_version")));
+    var response = write(getSetMethod(), attempt -> set.setAttempt(attempt).build());
+    return response.getOutcome() == SetOutcome.SET_OUTCOME_STORED ? Long.toUnsignedString(response.getVersion()) : null;
+  }
+
+  static <Q, R> R write(MethodDescriptor<Q, R> method, Function<Attempt, Q> request) {
+    try {
+      return client.nodes.call(method, Nodes.Kind.WRITE, client.nodes.timeout, request, response -> List.of()).join();
+    } catch (CompletionException error) {
+      throw (RuntimeException) error.getCause();
+    }
+  }
+
+  static JsonElement load(long id) throws Exception {
+    var loaded = new CompletableFuture<Request>();
+    LOADS.put(id, loaded);
+    OUT.println(JSON.toJson(Map.of("id", id, "event", "load", "recently_changed", Claim.current().orElseThrow().isRecentlyChanged())));
+    Context.CancellationListener stop = context -> OUT.println(JSON.toJson(Map.of("id", id, "event", "stop")));
+    Context.current().addListener(stop, Runnable::run);
+    var end = loaded.join();
+    Context.current().removeListener(stop);
+    if (end.has("error")) throw errorOf(end.text("error_kind").split(":"), end.text("error"));
+    if (end.is("unencodable")) return UNENCODABLE;
+    if (!end.has("nested")) return end.value();
+    if (!end.text("read").isEmpty()) return JSON.toJsonTree(Arrays.asList(result(end.text("read"), end.text("nested"), end)));
+    return client.getOrLoad(end.text("nested"), EntryOptions.of(CODEC), () -> end.is("hold") ? load(end.number("id")) : end.value());
+  }
+
+  static Exception errorOf(String[] kind, String text) {
+    return switch (kind[0]) {
+      case "timeout" -> new TimeoutException(text);
+      case "connection" -> new IOException(text, new ConnectException(text));
+      case "no_rows" -> new SQLException(text, "02000");
+      case "http" -> new HttpError(text, Integer.parseInt(kind[1]));
+      case "grpc" -> Status.Code.valueOf(kind[1]).toStatus().withDescription(text).asRuntimeException();
+      default -> new Exception(text);
+    };
+  }
+}

@@ -1,0 +1,33 @@
+"""Builds clients/java, and the programs among its tests."""
+
+from __future__ import annotations
+
+import fcntl
+import subprocess
+from functools import cache
+
+from tests.documents import ROOT
+from tests.programs import program
+
+MODULE = ROOT / "clients/java/client"
+QUICK_JVM = "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"
+
+
+@cache
+def class_path() -> str:
+    listing = MODULE / "target/class-path.txt"
+    sources = [MODULE / "pom.xml", MODULE.parent / "pom.xml", *MODULE.glob("src/**/*.java")]
+    sources += [*ROOT.glob("proto/**/*.proto"), *ROOT.glob("clients/conformance/responses/*.proto")]
+    with open(__file__) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Tests run in several processes.
+        if not listing.exists() or listing.stat().st_mtime < max(each.stat().st_mtime for each in sources):
+            program("javac")
+            goals = "test-compile", "dependency:build-classpath", f"-Dmdep.outputFile={listing}"
+            subprocess.run([program("mvn"), "--batch-mode", "--quiet", *goals], cwd=MODULE, check=True)
+            listing.touch()
+    return f"{MODULE}/target/classes:{MODULE}/target/test-classes:{listing.read_text()}"
+
+
+def command(main: str, *options: str) -> list[str]:
+    """`main` is a class in the package cacheservice, and `options` are those of the JVM."""
+    return [program("java"), *QUICK_JVM, *options, "-cp", class_path(), f"cacheservice.{main}"]
