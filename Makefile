@@ -28,7 +28,7 @@ lock = $(LOCK) $(addprefix --extra ,server $(2)) pyproject.toml --constraint bui
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-grpc demo-fresh test test-all core unit newest compiled models slow network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
+.PHONY: help run demo demo-grpc demo-fresh test test-all core unit newest compiled models slow java network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
 # Two runs of tests with time limits must not share the cores.
 .NOTPARALLEL:
 
@@ -45,7 +45,7 @@ demo-grpc: $(VENV)/test ## Cache a small gRPC service by declaring it in its pro
 demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
 	@$(BIN)/python -m benchmarks fresh
 test: lint arch core ## Check style and imports, and test the core and each feature's main path (a minute)
-test-all: lint arch breaking types newest models network slow compiled alone ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
+test-all: lint arch breaking types newest models network slow java compiled alone ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
 
 # The order of sets, and the places of keys in a store, depend on the hashes of strings.
 core unit compiled models slow network alone simulate: export PYTHONHASHSEED ?= $(if $(SOAK),random,0)
@@ -61,6 +61,10 @@ models: $(VENV)/dev # Run the model checker, the slow simulations, and a sample 
 	EXAMPLES=full $(PYTEST) 2 -m "(slow or hypothesis) and not simulation or sampled" --timeout 1500 $(MODEL_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done # Run the tests of the other folders, among them the end-to-end tests
 	EXAMPLES=full $(PYTEST) 4 -m "not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
+java: $(VENV)/dev # Run the tests of clients/java, and the conformance tests against it (needs Maven and Go)
+	cd clients/java && mvn --batch-mode --quiet test -Dpython="$(abspath $(BIN))/python"
+	ADAPTERS=java SERVERS=java $(PYTEST) 3 clients/conformance --timeout 600
+	ADAPTERS=python,java SERVERS=python,go,java $(subst $(REPORT).xml,$(REPORT)-shared.xml,$(PYTEST)) 0 clients/conformance -k "languages or 300_callers or servers"
 network: $(VENV)/dev .tools/done # Run the tests with network faults and pods (needs root)
 	$(PYTEST) 3 -m "network and not alone" $(call marked,network)
 alone: $(VENV)/dev .tools/done # Run the tests that need an otherwise idle machine (needs root)

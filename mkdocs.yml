@@ -73,6 +73,7 @@ nav:
           - guides/dogpile.md
           - Go: guides/go.md
           - guides/typescript.md
+          - guides/java.md
           - Generated stubs: guides/other-languages.md
       - Use cases:
           - guides/sessions.md

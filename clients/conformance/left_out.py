@@ -42,6 +42,7 @@ LEFT_OUT = {
         "test_a_nested_load_needs_a_permit_while_no_node_responds",
     ],
     "does not repeat a failed invalidation before later writes": ["test_failed_invalidations.py"],
+    "runs on the JVM, which reads no such variables": ["test_proxies_for_the_web_are_not_used"],
     "cannot cancel a write": ["test_a_delayed_write_does_not_follow_a_later_one[cancelled"],
 }
 """By reason, the files and the names of tests. A name may go on with the start of its parameters."""

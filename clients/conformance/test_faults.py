@@ -59,6 +59,7 @@ async def test_a_write_happens_once_despite_a_lost(
     async def interrupted(operation: str, **arguments: Any) -> Any:
         name = f"{key}:{operation}"
         async with adapter.opened(node.address) as client:
+            await learn_clock(client)
             intercepted = node.proxy.intercept(name)
             call = client(operation, key=name, **arguments)
             connection = await intercepted
@@ -109,6 +110,7 @@ async def test_a_delayed_write_does_not_follow_a_later_one(
 ) -> None:
     async def play(adapter: Adapter, key: str) -> bytes | None:
         async with adapter.opened(node.address) as client:
+            await learn_clock(client)
             intercepted = node.proxy.intercept(key)
             write = client("set", key=key, value=adapter.language)
             connection = await intercepted
@@ -139,6 +141,7 @@ async def test_a_retry_on_a_restarted_node_has_an_unknown_outcome(adapter: Adapt
     async with proxy.listening("127.0.0.1", front, back), adapter.opened(address, timeout_ms=5_000) as client:
         async with node:
             await until_connected(client)
+            await learn_clock(client)
             intercepted = proxy.intercept(key)
             call = client("increment", key=key, delta="1")
             connection = await intercepted
@@ -148,6 +151,11 @@ async def test_a_retry_on_a_restarted_node_has_an_unknown_outcome(adapter: Adapt
                 await call
             await until_connected(client)
             assert await client("get", key=key) is None
+
+
+async def learn_clock(client: Adapter) -> None:
+    """A unary write's first attempt only asks for the node's clock, so intercepting it would show nothing."""
+    await client("delete", key="any")
 
 
 async def until_connected(client: Adapter) -> None:

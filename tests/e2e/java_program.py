@@ -25,7 +25,8 @@ def class_path() -> str:
             goals = "test-compile", "dependency:build-classpath", f"-Dmdep.outputFile={listing}"
             subprocess.run([program("mvn"), "--batch-mode", "--quiet", *goals], cwd=MODULE, check=True)
             listing.touch()
-    return f"{MODULE}/target/classes:{MODULE}/target/test-classes:{listing.read_text()}"
+    jars = [jar for jar in listing.read_text().split(":") if "opentelemetry" not in jar]  # It is optional.
+    return ":".join([f"{MODULE}/target/classes", f"{MODULE}/target/test-classes", *jars])
 
 
 def command(main: str, *options: str) -> list[str]:

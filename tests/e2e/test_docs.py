@@ -197,3 +197,14 @@ def test_each_installation_ends_with_three_pods(page: Path) -> None:
 def test_the_function_in_java_is_the_one_that_is_tested() -> None:
     block, *_ = [each for each in BLOCKS[ROOT / "docs/guides/other-languages.md"] if each.language == "java"]
     assert indent(block.code, "  ") in (ROOT / "tests/e2e/java_client/Client.java").read_text()
+
+
+@pytest.mark.parametrize("page", ["java.md", "grpc-services.md"])
+def test_samples_in_java_are_quoted_from_its_tests(page: str) -> None:
+    tests = " ".join(
+        word for path in ROOT.glob("clients/java/**/*Test.java") for word in path.read_text().split()
+    )
+    blocks = [each for each in BLOCKS[ROOT / "docs/guides" / page] if each.language == "java"]
+    assert blocks
+    for block in blocks:
+        assert " ".join(block.code.split()) in tests, block

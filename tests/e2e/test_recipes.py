@@ -40,7 +40,6 @@ def commands_for(language: str) -> str:
 
 def test_the_guide_quotes_the_recipes() -> None:
     paths = re.findall(r"clients/\S*stubs/\S+(?=\))", GUIDE.read_text())
-    paths.append("tests/e2e/java_client/Routed.java")
     sources = " ".join(word for path in paths for word in (ROOT / path).read_text().split())
     for block in blocks_of(GUIDE):
         assert block.language == "sh" or " ".join(block.code.split()) in sources, block

@@ -35,11 +35,6 @@
       <artifactId>gson</artifactId>
       <version>2.13.2</version>
     </dependency>
-    <dependency>
-      <groupId>com.dynatrace.hash4j</groupId>
-      <artifactId>hash4j</artifactId>
-      <version>0.25.0</version>
-    </dependency>
   </dependencies>
   <build>
     <extensions>

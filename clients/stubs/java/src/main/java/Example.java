@@ -32,7 +32,7 @@ import java.util.concurrent.Callable;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 
-/** {@code Example HOST:PORT SERVICE_CONFIG} reads a value twice, and loads it once. */
+/** {@code Example HOST:PORT SERVICE_CONFIG} reads a value twice, and loads it once. clients/java is a library that does more. */
 public class Example {
   static ManagedChannel connect(String hostAndPort, Path serviceConfig) throws IOException {
     var config = new Gson().fromJson(Files.readString(serviceConfig), new TypeToken<Map<String, ?>>() {});
@@ -119,11 +119,8 @@ public class Example {
 
   public static void main(String[] args) throws Exception {
     var channel = connect(args[0], Path.of(args[1]));
-    // The router is optional: stubs also work on the channel itself.
-    var router = new Router(channel, target -> Grpc.newChannelBuilder(target, InsecureChannelCredentials.create()));
-    var cache = CacheServiceGrpc.newBlockingStub(router);
+    var cache = CacheServiceGrpc.newBlockingStub(channel);
     for (int i = 0; i < 2; i++) System.out.println(cached(cache, "user:1", Example::query).toStringUtf8());
-    router.close();
     channel.shutdown();
   }
 }

@@ -69,7 +69,8 @@ public class CacheServiceException extends RuntimeException {
         case DEADLINE_EXCEEDED -> new DeadlineExceeded(message);
         case ABORTED -> new LoadFailed(message);
         case UNIMPLEMENTED -> new Unimplemented(message);
-        default -> new Internal(message);
+        // Without a reason, it is gRPC's own report of a broken connection.
+        default -> reason.isEmpty() ? new Unavailable(message) : new Internal(message);
       };
     };
   }

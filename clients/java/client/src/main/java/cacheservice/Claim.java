@@ -148,7 +148,8 @@ public final class Claim<T> implements AutoCloseable {
   private CompletableFuture<ReleaseLeaseResponse> release(ReleaseLeaseRequest.Builder request) {
     return tell(CacheServiceGrpc.getReleaseLeaseMethod(), request.setKey(caller.key).setLeaseToken(token).build(), error -> {
       Log.warn("release", "the lease of " + caller.key + " was not released: " + error.getMessage());
-      return request.getTagsCount() > 0 ? release(request.clearTags()) : completedFuture(null);
+      if (request.getTagsCount() > 0) return release(request.clearTags()); // They may be what is refused.
+      return completedFuture(released.complete(null));
     }, 0);
   }
 

@@ -223,7 +223,14 @@ final class Nodes {
         boolean isLost = wasSent && !deadlines.isEmpty() && (error instanceof Unavailable || error instanceof DeadlineExceeded);
         if (isLost && !error.metadata().containsKey("resend") || response != null) mayBeExecuted = isWrite;
         if (isLost && !error.isFromNode()) inDoubtUntil = end;
-        retry(error);
+        if (kind == Kind.WAITING && elapsed() - now > timeout) { // It has waited for a load, so earlier failures are past.
+          retryUntil = limit;
+          unanswered = 0;
+          lastOfNode = null;
+        }
+        // A node's own deadline for the key's primary is no end of the wait.
+        boolean isEarly = kind == Kind.WAITING && error instanceof DeadlineExceeded && error.isFromNode() && limit - elapsed() > Math.max(timeout, limit / 2);
+        retry(isEarly ? new Unavailable(error.getMessage()) : error);
       });
     }
 

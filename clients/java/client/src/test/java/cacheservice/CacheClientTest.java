@@ -1,0 +1,148 @@
+package cacheservice;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static org.junit.jupiter.api.Assertions.*;
+
+import cacheservice.CacheServiceException.*;
+import io.grpc.Context;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.*;
+import java.util.concurrent.*;
+import java.util.stream.Collectors;
+import java.util.stream.IntStream;
+import org.junit.jupiter.api.*;
+
+/** Java's own hazards. The shared scenarios are in clients/conformance. */
+@Timeout(value = 60, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
+class CacheClientTest {
+  static final EntryOptions<String> TEXT = EntryOptions.of(ValueCodec.text());
+  final CacheClient client = Fixtures.client();
+  final String key = "test:" + UUID.randomUUID();
+
+  @AfterEach void close() { client.close(); }
+
+  void assertLeaseHasEnded() { assertEquals("next", client.getOrLoad(key, TEXT, () -> "next")); }
+
+  /** docs/guides/java.md quotes this. */
+  @Test void theGuide() {
+    var addresses = Fixtures.address();
+    var database = new ConcurrentHashMap<>(Map.of(42, "Teapot"));
+    int id = 42;
+
+    var cache = CacheClient.builder(addresses).build();
+    var productKey = KeyTemplate.of("product:{id}");
+    var options = EntryOptions.of(ValueCodec.text()).ttl(Duration.ofMinutes(5));
+
+    String name = cache.getOrLoad(productKey.key(id), options, () -> database.get(id));
+    assertEquals("Teapot", name);
+
+    database.put(id, "Kettle");
+    cache.delete(productKey.key(id));
+
+    CompletableFuture<String> later =
+        cache.getOrLoadAsync(productKey.key(id), options, () -> CompletableFuture.supplyAsync(() -> database.get(id)));
+    assertEquals("Kettle", later.join());
+    assertEquals("Kettle", client.get("product:42", ValueCodec.text()));
+    cache.close();
+  }
+
+  @Test void anInterruptedLoaderEndsItsLeaseAndStoresNothing() {
+    client.getOrLoad(key, TEXT, () -> {
+      Thread.currentThread().interrupt();
+      return "partial";
+    });
+    assertTrue(Thread.interrupted());
+    assertLeaseHasEnded();
+  }
+
+  @Test void aLoaderWhoseContextIsCancelledEndsItsLeaseAndStoresNothing() {
+    var context = Context.current().withCancellation();
+    context.run(() -> client.getOrLoad(key, TEXT, () -> "partial " + context.cancel(null)));
+    assertLeaseHasEnded();
+  }
+
+  @Test void whateverALoaderThrowsEndsItsLease() {
+    var checked = new IOException();
+    assertSame(checked, assertThrows(IOException.class, () -> client.getOrLoad(key, TEXT, () -> { throw checked; })));
+    assertThrows(StackOverflowError.class, () -> client.getOrLoad(key, TEXT, () -> { throw new StackOverflowError(); }));
+    assertSame(checked, assertThrows(CompletionException.class, client.getOrLoadAsync(key, TEXT, () -> { throw checked; })::join).getCause());
+    assertThrows(CompletionException.class, client.getOrLoadAsync(key, TEXT, () -> null)::join);
+    assertEquals("refused", client.getOrLoad(key, TEXT.unless("refused"::equals), () -> "refused"));
+    assertLeaseHasEnded();
+  }
+
+  @Test void aLeaseThatArrivesAfterItsCallerHasLeftIsReleased() {
+    var holder = client.claim(key, TEXT);
+    assertTrue(client.getOrLoadAsync(key, TEXT, () -> completedFuture("unwanted")).cancel(true));
+    Thread.currentThread().interrupt();
+    assertThrows(Cancelled.class, () -> client.claim(key, TEXT));
+    assertTrue(Thread.interrupted());
+    client.get(key, TEXT.codec());
+    holder.abandon().join();
+    assertLeaseHasEnded();
+  }
+
+  @Test void anInterruptedThreadStillInvalidates() {
+    client.set(key, "old", TEXT);
+    Thread.currentThread().interrupt();
+    assertTrue(client.delete(key));
+    assertTrue(Thread.interrupted());
+  }
+
+  @Test void aLoadIsNestedThroughFutures() {
+    var outer = client.getOrLoadAsync(key, TEXT, () -> client.getOrLoadAsync(key + ":a", TEXT, () -> completedFuture("a"))
+        .thenCompose(a -> client.getOrLoadAsync(key, TEXT, () -> completedFuture("own"))));
+    assertInstanceOf(RecursiveLoad.class, assertThrows(CompletionException.class, outer::join).getCause());
+  }
+
+  @Test void aContextThatOutlivesItsLoadIsNotNested() throws Exception {
+    var claim = client.claim(key, TEXT);
+    claim.fill("first").join();
+    assertEquals("first", claim.context().call(() -> client.getOrLoad(key, TEXT, () -> "second")));
+  }
+
+  @Test void closingReleasesLeasesAndEndsAllCallsAndThreads() throws Exception {
+    client.claim(key + ":held", TEXT);
+    var before = threads();
+    var other = Fixtures.client();
+    other.claim(key, TEXT);
+    var waiting = other.claimAsync(key + ":held", TEXT);
+    other.close();
+    assertThrows(CompletionException.class, waiting::join);
+    assertLeaseHasEnded();
+    client.close();
+    before.addAll(threads());
+    for (var thread : before) thread.join();
+    assertFalse(before.isEmpty());
+    assertThrows(Unavailable.class, () -> other.getOrLoad(key, TEXT, () -> "closed"));
+  }
+
+  static Set<Thread> threads() {
+    return Thread.getAllStackTraces().keySet().stream().filter(each -> each.getName().startsWith("cacheservice")).collect(Collectors.toSet());
+  }
+
+  @Test void inAnOutageCallersShareALoadWithinTheLimit() {
+    try (var lonely = CacheClient.builder("127.0.0.1:1").maxLoadsInOutage(1).build()) {
+      var holder = lonely.claim(key, TEXT);
+      while (lonely.isAvailable()) Thread.onSpinWait();
+      var waiting = IntStream.range(0, 40).mapToObj(i -> lonely.getOrLoadAsync(key, TEXT, () -> completedFuture("own"))).toList();
+      var queued = lonely.claimAsync("other:1", TEXT);
+      var refusal = assertThrows(OriginBusy.class, () -> lonely.claim("other:2", TEXT.maxWait(Duration.ofMillis(500))));
+      assertEquals(Duration.ofSeconds(1), refusal.retryAfter());
+      holder.context().run(() -> assertEquals("nested", lonely.getOrLoad("other:3", TEXT, () -> "nested")));
+      assertFalse(queued.isDone());
+      holder.fill("shared");
+      waiting.forEach(each -> assertEquals("shared", each.join()));
+      assertTrue(queued.join().mustLoad());
+    }
+  }
+
+  @Test void inAnOutageALoadFromBeforeADeletionIsNotShared() {
+    try (var lonely = CacheClient.builder("127.0.0.1:1").build()) {
+      lonely.claim(key, TEXT.lease(Duration.ofHours(1)));
+      assertThrows(Unavailable.class, () -> lonely.delete(key));
+      assertTrue(lonely.claim(key, TEXT).mustLoad());
+    }
+  }
+}

@@ -1,0 +1,48 @@
+package cacheservice;
+
+import com.google.gson.JsonObject;
+import com.google.gson.JsonParser;
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+
+/** The test vectors, and a real node that ends with the JVM. */
+public final class Fixtures {
+  static final Path ROOT = Path.of("../../..").toAbsolutePath();
+  private static Process node;
+  private static String address;
+
+  public static List<JsonObject> vectors(String file, String list) throws IOException {
+    return objects(JsonParser.parseString(Files.readString(ROOT.resolve("clients/conformance/vectors/" + file))).getAsJsonObject(), list);
+  }
+
+  public static List<JsonObject> objects(JsonObject parent, String list) {
+    var objects = parent.getAsJsonArray(list).asList().stream().map(each -> each.getAsJsonObject()).toList();
+    if (objects.isEmpty()) throw new AssertionError(list + " is empty");
+    return objects;
+  }
+
+  /** No lease expires, so one that is not ended stalls its key until the test fails. */
+  public static synchronized String address() {
+    var script = """
+        import sys
+        from cacheservice.testing import LocalCluster
+        with LocalCluster(1, lease_seconds=3600, slow_failure_seconds=3600) as cluster:
+            print(cluster.addresses[0], flush=True)
+            sys.stdin.read()
+        """;
+    try {
+      if (node != null) return address;
+      node = new ProcessBuilder(System.getProperty("python", ROOT + "/.venv/bin/python"), "-c", script)
+          .directory(ROOT.toFile()).redirectError(ProcessBuilder.Redirect.INHERIT).start();
+      return address = node.inputReader().readLine();
+    } catch (IOException error) {
+      throw new UncheckedIOException(error);
+    }
+  }
+
+  public static CacheClient client() { return CacheClient.builder(address()).timeout(Duration.ofSeconds(30)).build(); }
+}

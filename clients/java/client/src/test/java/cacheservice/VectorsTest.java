@@ -1,0 +1,75 @@
+package cacheservice;
+
+import static org.junit.jupiter.api.Assertions.*;
+
+import cacheservice.v1.Topology;
+import com.google.gson.JsonObject;
+import com.google.protobuf.ByteString;
+import com.google.protobuf.util.JsonFormat;
+import java.math.BigInteger;
+import java.util.Date;
+import java.util.HexFormat;
+import java.util.Locale;
+import java.util.zip.DataFormatException;
+import org.junit.jupiter.api.Test;
+
+class VectorsTest {
+  static Object valueOf(JsonObject typed) {
+    var type = typed.keySet().iterator().next();
+    var text = typed.get(type).getAsString();
+    return switch (type) {
+      case "float" -> Double.valueOf(text.replace("inf", "Infinity").replace("nan", "NaN"));
+      case "int" -> new BigInteger(text);
+      case "bool" -> Boolean.valueOf(text);
+      case "bytes" -> HexFormat.of().parseHex(text);
+      case "NoneType" -> null;
+      default -> text;
+    };
+  }
+
+  @Test void keysAndTagsInALocaleWithOtherDigits() throws Exception {
+    var usual = Locale.getDefault();
+    Locale.setDefault(Locale.forLanguageTag("ar-EG"));
+    try {
+      for (var each : Fixtures.vectors("keys.json", "keys")) {
+        var template = KeyTemplate.of(each.get("template").getAsString());
+        var values = Fixtures.objects(each, "values").stream().map(VectorsTest::valueOf).toArray();
+        assertEquals(each.get("key").getAsString(), template.key(values));
+        assertEquals(each.get("tag").getAsString(), template.tag(values));
+      }
+    } finally {
+      Locale.setDefault(usual);
+    }
+  }
+
+  @Test void whatHasNoStableSpellingSharesNoKey() {
+    assertEquals("a:%ED%A0%80", KeyTemplate.of("a:{x}").key("\ud800"));
+    assertThrows(IllegalArgumentException.class, () -> KeyTemplate.of("a:{x}").key(new Date()));
+    assertThrows(CacheServiceException.InvalidArgument.class, () -> Nodes.checked("a:\ud800"));
+  }
+
+  @Test void ring() throws Exception {
+    for (var each : Fixtures.vectors("ring.json", "positions")) {
+      long position = new PrimaryRouter.Ring(Topology.getDefaultInstance()).position(each.get("key").getAsString());
+      assertEquals(each.get("position").getAsString(), Long.toUnsignedString(position));
+    }
+    for (var each : Fixtures.vectors("ring.json", "rings")) {
+      var topology = Topology.newBuilder();
+      JsonFormat.parser().merge(each.get("topology").toString(), topology);
+      var ring = new PrimaryRouter.Ring(topology.build());
+      each.getAsJsonObject("owners").asMap().forEach((key, owners) ->
+          assertEquals(owners.getAsJsonArray().get(0).getAsString(), ring.clockwise(key).findFirst().orElseThrow(), key));
+    }
+  }
+
+  @Test void values() throws Exception {
+    for (var each : Fixtures.vectors("values.json", "compression")) {
+      var plain = HexFormat.of().parseHex(each.get("plain").getAsString());
+      assertArrayEquals(plain, Values.unwrap(ByteString.fromHex(each.get("stored").getAsString())));
+      assertArrayEquals(plain, Values.unwrap(Values.wrap(plain, 64)));
+    }
+    for (var each : Fixtures.vectors("values.json", "undecodable")) {
+      assertThrows(DataFormatException.class, () -> Values.unwrap(ByteString.fromHex(each.get("stored").getAsString())));
+    }
+  }
+}

@@ -1,0 +1,121 @@
+package cacheservice.grpc;
+
+import static org.junit.jupiter.api.Assertions.*;
+
+import cacheservice.CacheClient;
+import cacheservice.Fixtures;
+import cacheservice.v1.CachePolicy;
+import cacheservice.v1.InvalidationPolicy;
+import com.google.gson.Gson;
+import com.google.gson.JsonObject;
+import com.google.protobuf.DynamicMessage;
+import com.google.protobuf.Message;
+import com.google.protobuf.util.JsonFormat;
+import conformance.Answer;
+import conformance.Ask;
+import conformance.CatalogGrpc;
+import conformance.Named;
+import io.grpc.*;
+import io.grpc.stub.StreamObserver;
+import io.opentelemetry.sdk.OpenTelemetrySdk;
+import io.opentelemetry.sdk.metrics.SdkMeterProvider;
+import io.opentelemetry.sdk.testing.exporter.InMemoryMetricReader;
+import java.util.*;
+import java.util.concurrent.*;
+import org.junit.jupiter.api.*;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+
+@Timeout(value = 60, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
+class ResponseCacheInterceptorTest {
+  final CacheClient cache = Fixtures.client();
+
+  @AfterEach void close() { cache.close(); }
+
+  ResponseCacheInterceptor start(JsonObject vector) throws Exception {
+    var builder = ResponseCacheInterceptor.builder(cache, Named.getDescriptor().getFile());
+    for (var each : Fixtures.objects(vector, "policies")) {
+      var name = "conformance.Keys." + each.get("method").getAsString();
+      Message.Builder policy = each.has("cache") ? CachePolicy.newBuilder() : InvalidationPolicy.newBuilder();
+      JsonFormat.parser().merge(each.get(each.has("cache") ? "cache" : "invalidate").toString(), policy);
+      if (each.has("cache")) builder.cache(name, (CachePolicy) policy.build());
+      else builder.invalidate(name, (InvalidationPolicy) policy.build());
+    }
+    return builder.build();
+  }
+
+  static List<String> texts(JsonObject parent, String name) { return List.of(new Gson().fromJson(parent.get(name), String[].class)); }
+
+  @ParameterizedTest @ValueSource(booleans = {false, true}) void stories(boolean isDynamic) throws Exception {
+    var wrong = new ArrayList<String>();
+    for (var story : Fixtures.vectors("responses.json", "stories")) {
+      try (var interceptor = start(story)) {
+        var policy = interceptor.methods.get("conformance.Keys/" + Fixtures.objects(story, "policies").get(0).get("method").getAsString());
+        var type = policy.method.getInputType();
+        for (var call : Fixtures.objects(story, "calls")) {
+          var bytes = HexFormat.of().parseHex(call.get("request").getAsString());
+          var request = isDynamic ? DynamicMessage.parseFrom(type, bytes)
+              : (Message) Class.forName(type.getFullName()).getMethod("parseFrom", byte[].class).invoke(null, bytes);
+          var headers = new Metadata();
+          for (var header : new Gson().fromJson(call.get("headers"), String[][].class)) {
+            headers.put(Metadata.Key.of(header[0], Metadata.ASCII_STRING_MARSHALLER), header[1]);
+          }
+          var keys = policy.cache == null ? policy.keysRemovedBy(request) : Optional.ofNullable(policy.keyOf(request, headers)).stream().toList();
+          if (!keys.equals(texts(call, "keys")) || !policy.tagsOf(request).equals(texts(call, "tags"))) {
+            wrong.add(story.get("policies") + ": " + keys + policy.tagsOf(request) + " for " + call + "\n");
+          }
+        }
+      }
+    }
+    assertEquals(List.of(), wrong);
+  }
+
+  @Test void refusedPolicies() throws Exception {
+    for (var each : Fixtures.vectors("responses.json", "refused")) {
+      var message = assertThrows(IllegalArgumentException.class, () -> start(each), each.toString()).getMessage();
+      texts(each, "mentions").forEach(text -> assertTrue(message.contains(text), message));
+    }
+  }
+
+  /** docs/guides/grpc-services.md quotes this. */
+  @Test void anAsynchronousHandlerThatNeverEndsStallsNobody() throws Exception {
+    var handlers = new LinkedBlockingQueue<StreamObserver<Answer>>();
+    var service = new CatalogGrpc.CatalogImplBase() {
+      @Override public void get(Ask request, StreamObserver<Answer> response) { handlers.add(response); }
+    };
+    var order = new CopyOnWriteArrayList<String>();
+    var authentication = new ServerInterceptor() {
+      @Override public <Q, R> ServerCall.Listener<Q> interceptCall(ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
+        order.add("authenticated");
+        return next.startCall(call, headers);
+      }
+    };
+    var reader = InMemoryMetricReader.create();
+    var openTelemetry = OpenTelemetrySdk.builder().setMeterProvider(SdkMeterProvider.builder().registerMetricReader(reader).build()).build();
+    var file = Ask.getDescriptor().getFile();
+    var serverBuilder = io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder.forAddress(new java.net.InetSocketAddress("127.0.0.1", 0));
+
+    var caching = ResponseCacheInterceptor.builder(cache, file).metrics(openTelemetry).build();
+    var server = serverBuilder.addService(ServerInterceptors.interceptForward(service, authentication, caching)).build();
+
+    var channel = Grpc.newChannelBuilder("127.0.0.1:" + server.start().getPort(), InsecureChannelCredentials.create()).build();
+    try (caching) {
+      var stub = CatalogGrpc.newFutureStub(channel);
+      var request = Ask.newBuilder().setId(UUID.randomUUID().toString()).build();
+      var first = stub.get(request);
+      handlers.take();
+      first.cancel(true);
+      var second = stub.get(request);
+      var handler = handlers.take();
+      handler.onNext(Answer.newBuilder().setText("Teapot").build());
+      handler.onCompleted();
+      assertEquals(second.get(), stub.get(request).get());
+      assertEquals(3, order.size());
+      var calls = reader.collectAllMetrics().stream().filter(each -> each.getName().equals("cacheservice.grpc.calls")).findFirst().orElseThrow();
+      assertEquals(List.of(1L, 1L), calls.getLongSumData().getPoints().stream().map(point -> point.getValue()).toList());
+    } finally {
+      channel.shutdownNow();
+      server.shutdownNow();
+    }
+  }
+}
