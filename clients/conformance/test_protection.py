@@ -45,7 +45,8 @@ async def cluster() -> AsyncIterator[LocalCluster]:
 async def a_permit_is_held_until_the_loader_ends(client: Adapter, namespace: str, why: str) -> None:
     holder = await begin(client, namespace, 1)
     await leave(client, holder)
-    waiting = client("get_or_load", key=new_key(namespace))
+    patience = {"wait_ms": HOUR_MS} if client.language == "java" else {}  # Its callers hold threads.
+    waiting = client("get_or_load", key=new_key(namespace), **patience)
     await assert_queued(client, namespace, why)
     if client.language == "typescript":  # Go's wait_ms is a context. In Python, asyncio makes the error.
         await assert_queued(client, namespace, why, "deadline_ms", "TimeoutError")

@@ -86,6 +86,8 @@ final class Claiming<T> {
     watch(answer, Math.min(250 * MS, quarter), Math.min(quarter, 2 * nodes.timeout));
     then(answer, (response, error) -> {
       if (error == null) use(response, undecodable);
+      // A node keeps threads out of a queue that is backed up, but this caller has chosen to wait.
+      else if (error instanceof OriginBusy && options.maxWait > 0 && left() > SECOND) nodes.unlessDone(result, SECOND / 2, () -> ask(undecodable));
       else if (error instanceof DeadlineExceeded && !givesUp || error instanceof Overloaded && left() < nodes.timeout) fail(error);
       else if (Nodes.isTransient(error) || error instanceof Internal || error instanceof ResourceExhausted) loadLocally(0, 0);
       else fail(error);
@@ -170,7 +172,7 @@ final class Claiming<T> {
     result.whenComplete((claim, error) -> { if (error != null) load.complete(Outcome.NONE); });
     var permit = enclosing.isEmpty() ? client.localLoads.admit(load) : CompletableFuture.<Void>completedFuture(null);
     var why = key + " could not be loaded: no node responds, and " + client.localLoads.limit + " loads are running";
-    nodes.unlessDone(permit, Math.min(PATIENCE, left() - left() / 10), () -> fail(new OriginBusy(why)));
+    nodes.unlessDone(permit, Math.min(options.maxWait > 0 ? Long.MAX_VALUE : PATIENCE, left() - left() / 10), () -> fail(new OriginBusy(why)));
     permit.thenRunAsync(() -> {
       nodes.unlessDone(load, options.lease > 0 ? (long) (options.lease * SECOND) : PATIENCE, () -> load.complete(Outcome.NONE));
       deliver(new Claim<>(this, null, GetOrLeaseResponse.getDefaultInstance(), load));

@@ -40,7 +40,7 @@ public final class EntryOptions<T> implements Cloneable {
   /** The longest that a load may take, from 0.1 seconds to an hour. After that, one more caller loads. */
   public EntryOptions<T> lease(Duration time) { return with(copy -> copy.lease = seconds("lease", time)); }
 
-  /** Replaces the client's limit on the wait for other callers' loads. */
+  /** Replaces the client's limit on the wait for other callers' loads. The caller then also waits so long for a permit. */
   public EntryOptions<T> maxWait(Duration time) { return with(copy -> copy.maxWait = seconds("maxWait", time)); }
 
   /** Up to 16 tags of up to 128 bytes each. */

@@ -24,6 +24,8 @@ public class ConformanceAdapter {
     if (value == UNENCODABLE) throw new IOException("unencodable");
     return JSON.toJson(value).getBytes(UTF_8);
   }, bytes -> Objects.requireNonNull(JSON.fromJson(ValueCodec.text().decode(bytes), JsonElement.class)));
+  /** A node would refuse a thread after two seconds in a queue, which a busy machine may need for a scenario. */
+  static final EntryOptions<JsonElement> PATIENT = EntryOptions.of(CODEC).maxWait(Duration.ofSeconds(10));
   static final PrintStream OUT = new PrintStream(new FileOutputStream(FileDescriptor.out), true, UTF_8);
   static final ScheduledExecutorService TIMER = Executors.newScheduledThreadPool(1);
   static final Map<Long, Context.CancellableContext> CALLS = new ConcurrentHashMap<>();
@@ -169,7 +171,7 @@ public class ConformanceAdapter {
     if (end.is("unencodable")) return UNENCODABLE;
     if (!end.has("nested")) return end.value();
     if (!end.text("read").isEmpty()) return JSON.toJsonTree(Arrays.asList(result(end.text("read"), end.text("nested"), end)));
-    return client.getOrLoad(end.text("nested"), EntryOptions.of(CODEC), () -> end.is("hold") ? load(end.number("id")) : end.value());
+    return client.getOrLoad(end.text("nested"), end.is("hold") ? PATIENT : EntryOptions.of(CODEC), () -> end.is("hold") ? load(end.number("id")) : end.value());
   }
 
   static Exception errorOf(String[] kind, String text) {

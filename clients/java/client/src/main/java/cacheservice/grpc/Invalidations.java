@@ -27,6 +27,7 @@ final class Invalidations {
   }, new ThreadPoolExecutor.DiscardPolicy());
   /** Each name has the number of its last failure. A removal makes up only for those before it. */
   private final Map<Name, Long> pending = new ConcurrentHashMap<>();
+  private final Set<Runnable> repeats = ConcurrentHashMap.newKeySet();
   private long failures, bytes, loggedAt = System.nanoTime() - MINUTES.toNanos(1);
   private boolean isClosed;
 
@@ -59,7 +60,14 @@ final class Invalidations {
   }
 
   /** For a handler that was cut short: the database may still commit its query. */
-  void removeLater(List<Name> names) { timer.schedule(() -> names.forEach(this::add), 5, SECONDS); }
+  void removeLater(List<Name> names) {
+    Runnable repeat = () -> names.forEach(this::add);
+    repeats.add(repeat);
+    timer.schedule(() -> {
+      repeat.run();
+      repeats.remove(repeat);
+    }, 5, SECONDS);
+  }
 
   private CompletableFuture<?> attempt(Name name) { return name.isTag ? client.invalidateTagAsync(name.text) : client.deleteAsync(name.text); }
 
@@ -103,6 +111,8 @@ final class Invalidations {
 
   /** Makes a last attempt, and gives up what is left. */
   void close() {
+    repeats.forEach(Runnable::run);
+    repeats.clear();
     synchronized (this) {
       isClosed = true;
     }

@@ -3,7 +3,9 @@ package cacheservice.grpc;
 import static org.junit.jupiter.api.Assertions.*;
 
 import cacheservice.CacheClient;
+import cacheservice.EntryOptions;
 import cacheservice.Fixtures;
+import cacheservice.ValueCodec;
 import cacheservice.v1.CachePolicy;
 import cacheservice.v1.InvalidationPolicy;
 import com.google.gson.Gson;
@@ -75,6 +77,15 @@ class ResponseCacheInterceptorTest {
       var message = assertThrows(IllegalArgumentException.class, () -> start(each), each.toString()).getMessage();
       texts(each, "mentions").forEach(text -> assertTrue(message.contains(text), message));
     }
+  }
+
+  @Test void closingMakesTheRepeatThatIsDue() {
+    var key = "product:" + UUID.randomUUID();
+    cache.set(key, "old", EntryOptions.of(ValueCodec.text()));
+    try (var caching = ResponseCacheInterceptor.builder(cache, Ask.getDescriptor().getFile()).build()) {
+      caching.invalidations.removeLater(List.of(new Invalidations.Name(key, false)));
+    }
+    assertNull(cache.get(key, ValueCodec.text()));
   }
 
   /** docs/guides/grpc-services.md quotes this. */
