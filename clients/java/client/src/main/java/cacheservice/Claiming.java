@@ -81,9 +81,10 @@ final class Claiming<T> {
       if (error != null) answer.completeExceptionally(error);
       else if (!answer.complete(response)) new Claim<>(this, null, response, null).abandon();
     });
-    // The nodes get half of the time of a caller with a deadline, but a node that makes it wait for a load gets all.
+    // A silent node gets a part of the time of a caller with a deadline, but one that makes it wait for a load gets all.
+    // A caller that is nearly out of time must not take a healthy node for a silent one, and go to the database.
     long quarter = Nodes.timeLeft(context, Long.MAX_VALUE) / 4;
-    watch(answer, Math.min(250 * MS, quarter), Math.min(quarter, 2 * nodes.timeout));
+    watch(answer, 250 * MS, Math.min(Math.max(quarter, 750 * MS), 2 * nodes.timeout));
     then(answer, (response, error) -> {
       if (error == null) use(response, undecodable);
       // A node keeps threads out of a queue that is backed up, but this caller has chosen to wait.

@@ -83,6 +83,16 @@ class CacheClientTest {
     assertLeaseHasEnded();
   }
 
+  @Test void aCallerThatIsNearlyOutOfTimeDoesNotLoadBesideTheHolder() {
+    client.claim(key, TEXT);
+    var timer = Executors.newSingleThreadScheduledExecutor();
+    for (int micros = 100; micros < 5_000; micros += 100) {
+      Context.current().withDeadlineAfter(micros, TimeUnit.MICROSECONDS, timer)
+          .run(() -> assertThrows(DeadlineExceeded.class, () -> client.getOrLoad(key, TEXT, () -> "a second load")));
+    }
+    timer.shutdownNow();
+  }
+
   @Test void anInterruptedThreadStillInvalidates() {
     client.set(key, "old", TEXT);
     Thread.currentThread().interrupt();
