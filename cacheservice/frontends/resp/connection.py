@@ -83,6 +83,10 @@ class SentinelHooks(Protocol):
         self, connection: Connection, name: bytes, is_pattern: bool, deliver: Callable[[str, bytes], None]
     ) -> AbstractContextManager[None] | None: ...
 
+    def beside_topics(
+        self, connection: Connection, glob: bytes | None, deliver: Callable[[str, bytes], None]
+    ) -> AbstractContextManager[None]: ...
+
 
 class Port:
     """The state that all connections of a node share."""

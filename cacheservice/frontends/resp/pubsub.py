@@ -101,11 +101,10 @@ class Subscriptions:
             subscription.on_begin()
         else:
             topic = prefix_to_text(Glob(name).prefix) if is_pattern else _topic(name)
-            subscription.resources.enter_context(
-                connection.gateway.listening(
-                    connection.caller, topic, name if is_pattern else None, subscription
-                )
-            )
+            glob, enter = name if is_pattern else None, subscription.resources.enter_context
+            enter(connection.gateway.listening(connection.caller, topic, glob, subscription))
+            if sentinel is not None:
+                enter(sentinel.beside_topics(connection, glob, subscription.on_message))
         held[name] = subscription
         if connection.version == 2:
             connection.intercept = _execute_subscribed

@@ -18,12 +18,12 @@ def is_probing(connection: Connection) -> bool:
     """Whether a CLUSTER command on this connection is taken for a probe.
 
     rueidis and valkey-go probe with CLUSTER SLOTS. A program can change their name, but by default they also
-    track with OPTIN. No client for Redis Cluster selects a database.
+    track with OPTIN. Of the clients for Redis Cluster only GLIDE selects a database, and it never probes.
     """
-    tracking = Tracking.of(connection)
+    tracking, library = Tracking.of(connection), connection.labels.get("lib-name", "")
     return (
-        connection.labels.get("lib-name", "").partition("(")[0] in ("rueidis", "valkey")
+        library.partition("(")[0] in ("rueidis", "valkey")
         or (tracking is not None and tracking.mode == b"optin")
         or is_stackexchange(connection)
-        or connection.database != 0
+        or (connection.database != 0 and not library.startswith("Glide"))
     )

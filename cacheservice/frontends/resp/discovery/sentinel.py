@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
 
 from cacheservice.frontends.resp.connection import Connection, Port
@@ -18,6 +18,8 @@ from cacheservice.resp.protocol import Error, Map, Reply
 
 _EVENTS = re.compile(
     rb"(\+|-|\[-\+\])([so]down|sentinel|reboot|switch-master|(slave|replica)(-reconf-done)?)"
+    rb"|\+(convert-to-slave|elected-leader|reset-master|role-change)"
+    rb"|failover-end(-for-timeout)?|fix-slave-config"
 )
 """The channels and patterns to which Sentinel's clients subscribe."""
 _PUBLIC = (b"sentinel", b"ping", b"subscribe", b"psubscribe", b"unsubscribe", b"punsubscribe")
@@ -57,7 +59,7 @@ class Sentinel:
         The events are no topics: they need no right, and nobody can publish one to redirect other clients.
         """
         is_anonymous = connection.account is None
-        # node-redis leaves out the sign of one pattern, and Lettuce subscribes to everything.
+        # node-redis leaves out the sign of one pattern, and Lettuce 6 subscribes to everything.
         is_usual_pattern = is_pattern and (name == b"switch-master" or (name == b"*" and is_anonymous))
         if is_usual_pattern or _EVENTS.fullmatch(name):
             matches = Glob(name).matches if is_pattern else name.__eq__
@@ -65,6 +67,17 @@ class Sentinel:
         if is_anonymous:
             raise Error(NO_AUTH)
         return None
+
+    def beside_topics(
+        self, connection: Connection, glob: bytes | None, deliver: Deliver
+    ) -> AbstractContextManager[None]:
+        """Adds `failover-end` to the subscription of Lettuce 6 to all topics.
+
+        An application may subscribe to `*` too, so the topics remain, and the other events are left out.
+        """
+        if glob != b"*" or not connection.labels.get("lib-name", "").startswith("Lettuce"):
+            return nullcontext()
+        return self._subscribed(deliver, _Subscriber(connection, b"failover-end".__eq__, self._directory))
 
     @contextmanager
     def _subscribed(self, deliver: Deliver, subscriber: _Subscriber) -> Iterator[None]:
@@ -108,6 +121,9 @@ class _Subscriber:
                 deliver("+sdown", b"master %b %b" % (name, _words(gone[0])))
             if self._matches(b"+switch-master"):
                 deliver("+switch-master", b" ".join([name, _words(old), _words(master)]))
+        # Lettuce waits for an event if it reads from replicas, and accepts only this one for any name.
+        if self._matches(b"failover-end"):
+            deliver("failover-end", b"master %b %b" % (asked or b"mymaster", _words(old)))
 
 
 def _words(node: Endpoint) -> bytes:
@@ -147,8 +163,10 @@ def master(connection: Connection, args: list[bytes]) -> Reply:
     return _master(args[2], _describe(connection, args))
 
 
-@command("sentinel|masters", 2, "Lists `redis_master_names`.")
+@command("sentinel|masters", 2, "Lists `redis_master_names`, and is refused if there are none.")
 def masters(connection: Connection, args: list[bytes]) -> Reply:
+    if not connection.port.settings.redis_master_names:  # Even an empty list passes for a Sentinel's answer.
+        raise Error("ERR unknown command 'SENTINEL', because redis_master_names is empty")
     nodes = _describe(connection, args)
     return [_master(name, nodes) for name in connection.port.settings.redis_master_names]
 

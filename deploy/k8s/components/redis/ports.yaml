@@ -16,6 +16,7 @@ spec:
                 fieldRef:
                   fieldPath: metadata.namespace
             # The Service, for clients of Redis Cluster and Sentinel. Change it if you rename that.
+            # With TLS, add this host to the dnsNames of the nodes' certificate.
             - name: CACHESERVICE_REDIS_ADVERTISE
               value: cacheservice.$(POD_NAMESPACE).svc:6379
             # Keys use all nodes. If the cluster only replaces a Redis, begin with colocated instead.

@@ -139,6 +139,42 @@ async def test_a_probe_needs_the_setting(greeting: str, probe: str, allowed: str
         assert ("redis_cluster_clients" in reply) if allowed == "explicit" else not isinstance(reply, str)
 
 
+async def test_glide_may_select_a_database_in_cluster_mode(redis: RedisClient) -> None:
+    *_, slots = await redis.pipeline("SELECT 3", "CLIENT SETINFO LIB-NAME GlidePy", "CLUSTER SLOTS")
+    assert slots[0][:2] == [0, 16_383]
+
+
+async def test_without_names_of_masters_a_probe_finds_no_sentinel() -> None:
+    async with redis_cluster(redis_master_names="") as cluster:
+        assert "redis_master_names" in await (await cluster.connect())("SENTINEL MASTERS")
+
+
+async def test_lettuce_hears_of_a_failover_without_a_right_or_a_name(tmp_path: Path) -> None:
+    channels = (
+        "+convert-to-slave +elected-leader +reset-master +role-change +sdown +sentinel +slave +switch-master "
+        "-odown -sdown failover-end failover-end-for-timeout fix-slave-config"
+    )
+    (file := tmp_path / "password").write_text("secret")
+    settings: dict[str, Any] = {"redis_sentinel_auth": "none", "redis_master_names": ""}
+    async with redis_cluster(2, redis_password_file=file, **settings) as cluster:
+        lettuce = await cluster.connect("n1")
+        replies = await lettuce.pipeline(*(f"SUBSCRIBE {each}" for each in channels.split()))
+        assert {reply[0] for reply in replies} == {b"subscribe"}
+        await cluster.remove("n2")
+        assert (await lettuce.receive())[:2] == [b"message", b"failover-end"]
+
+
+async def test_only_lettuce_hears_of_a_failover_among_all_topics() -> None:
+    async with redis_cluster(2) as cluster:
+        lettuce, other, publisher = [await cluster.connect("n1") for _ in range(3)]
+        await lettuce.pipeline("CLIENT SETINFO LIB-NAME Lettuce(spring-data-redis_v4)", "PSUBSCRIBE *")
+        await other("PSUBSCRIBE *")
+        await cluster.remove("n2")
+        await publisher("PUBLISH news x")
+        assert (await lettuce.receive())[:3] == [b"pmessage", b"*", b"failover-end"]
+        assert await lettuce.receive() == await other.receive() == [b"pmessage", b"*", b"news", b"x"]
+
+
 async def test_cluster_commands_can_be_refused_to_all() -> None:
     async with redis_cluster(redis_cluster_clients="none") as cluster:
         assert "redis_cluster_clients" in await (await cluster.connect())("CLUSTER SLOTS")
