@@ -6,6 +6,7 @@
   <packaging>pom</packaging>
   <modules>
     <module>client</module>
+    <module>spring-boot-starter</module>
   </modules>
   <properties>
     <!-- Those of Spring Boot 4.2. Generated code needs a protobuf runtime that is at least as new as its protoc. -->

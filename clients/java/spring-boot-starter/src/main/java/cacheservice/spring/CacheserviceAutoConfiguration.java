@@ -1,0 +1,157 @@
+package cacheservice.spring;
+
+import cacheservice.CacheClient;
+import cacheservice.CacheServiceException;
+import cacheservice.CacheServiceException.DeadlineExceeded;
+import cacheservice.CacheServiceException.LoadFailed;
+import cacheservice.CacheServiceException.Overloaded;
+import cacheservice.ErrorClassifier;
+import io.grpc.TlsChannelCredentials;
+import io.micrometer.core.instrument.FunctionCounter;
+import io.micrometer.core.instrument.Gauge;
+import io.micrometer.core.instrument.MeterRegistry;
+import io.micrometer.core.instrument.Tags;
+import io.micrometer.core.instrument.binder.MeterBinder;
+import io.micrometer.core.instrument.binder.cache.CacheMeterBinder;
+import org.springframework.beans.factory.ListableBeanFactory;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.config.BeanFactoryPostProcessor;
+import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.boot.autoconfigure.AutoConfiguration;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
+import org.springframework.boot.cache.autoconfigure.CacheAutoConfiguration;
+import org.springframework.boot.context.properties.EnableConfigurationProperties;
+import org.springframework.boot.context.properties.bind.Binder;
+import org.springframework.boot.ssl.SslBundles;
+import org.springframework.cache.CacheManager;
+import org.springframework.cache.interceptor.CacheInterceptor;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.*;
+import org.springframework.core.annotation.Order;
+import org.springframework.core.type.AnnotatedTypeMetadata;
+import org.springframework.http.HttpHeaders;
+import org.springframework.http.HttpStatus;
+import org.springframework.http.ResponseEntity;
+import org.springframework.web.bind.annotation.ControllerAdvice;
+import org.springframework.web.bind.annotation.ExceptionHandler;
+
+/**
+ * Makes a client and a CacheManager if {@code cacheservice.addresses} is set. The manager takes the place of those that
+ * Spring Boot finds on the class path, but gives way to the application's own, and to {@code spring.cache.type}.
+ */
+@AutoConfiguration(before = CacheAutoConfiguration.class)
+@Conditional(CacheserviceAutoConfiguration.HasAddresses.class)
+@EnableConfigurationProperties(CacheserviceProperties.class)
+public final class CacheserviceAutoConfiguration {
+  @Bean
+  @Lazy
+  @ConditionalOnMissingBean
+  CacheClient cacheserviceClient(
+      CacheserviceProperties properties, ObjectProvider<SslBundles> bundles, ObjectProvider<ErrorClassifier> classifiers) {
+    var builder =
+        CacheClient.builder(properties.addresses())
+            .timeout(properties.timeout())
+            .maxLoadsInOutage(properties.maxLoadsInOutage())
+            .serverName(properties.ssl().serverName())
+            .token(properties.token());
+    classifiers.orderedStream().forEach(builder::classifier);
+    if (properties.ssl().bundle() != null) {
+      var managers = bundles.getObject().getBundle(properties.ssl().bundle()).getManagers();
+      var tls = TlsChannelCredentials.newBuilder();
+      builder.tls(tls.keyManager(managers.getKeyManagers()).trustManager(managers.getTrustManagers()).build());
+    }
+    return builder.classifier(new SpringErrors()).build();
+  }
+
+  @Bean
+  @Conditional(HasNoCacheType.class)
+  @ConditionalOnMissingBean(value = CacheManager.class, name = "cacheResolver")
+  CacheserviceCacheManager cacheManager(CacheClient client, CacheserviceProperties properties, ApplicationContext context) {
+    return new CacheserviceCacheManager(client, properties, context);
+  }
+
+  /**
+   * Replaces Spring's interceptor, but not an application's subclass of it. A BeanPostProcessor that is itself a bean
+   * would come too late: making it has Spring look for advisors, which makes the interceptor.
+   */
+  @Bean
+  static BeanFactoryPostProcessor cacheserviceInterceptorInstaller() {
+    return beans ->
+        beans.addBeanPostProcessor(
+            new BeanPostProcessor() {
+              @Override
+              public Object postProcessAfterInitialization(Object bean, String name) {
+                if (bean.getClass() != CacheInterceptor.class) return bean;
+                return new LoadingCacheInterceptor((CacheInterceptor) bean, beans);
+              }
+            });
+  }
+
+  /** It serves both MVC and WebFlux, and comes before an application's handler for all exceptions. */
+  @ControllerAdvice
+  @ConditionalOnWebApplication
+  @Order(0)
+  static class Refusals {
+    @ExceptionHandler({LoadFailed.class, DeadlineExceeded.class, Overloaded.class})
+    ResponseEntity<Void> refuse(CacheServiceException error) {
+      long seconds = error instanceof LoadFailed failed ? failed.retryAfter().plusMillis(999).toSeconds() : 1;
+      return ResponseEntity.status(HttpStatus.SERVICE_UNAVAILABLE).header(HttpHeaders.RETRY_AFTER, "" + seconds).build();
+    }
+  }
+
+  /** Spring Boot's own binding would leave out every cache that is first named after the start. */
+  @Configuration(proxyBeanMethods = false)
+  @ConditionalOnClass(MeterBinder.class)
+  static class Metrics {
+    @Bean
+    MeterBinder cacheserviceMetrics(ListableBeanFactory beans) {
+      return registry ->
+          beans.getBeansOfType(CacheserviceCacheManager.class).forEach((name, manager) -> bind(registry, name, manager));
+    }
+
+    private static void bind(MeterRegistry registry, String name, CacheserviceCacheManager manager) {
+      Tags tags = Tags.of("cache.manager", name.replaceFirst("(?i)(?<=.)cacheManager$", ""));
+      Gauge.builder("cacheservice.evictions.pending", manager.evictions, Evictions::pending).tags(tags).register(registry);
+      FunctionCounter.builder("cacheservice.evictions.dropped", manager.evictions, each -> each.dropped.sum())
+          .tags(tags)
+          .register(registry);
+      manager.forEachCache(cache -> new CacheMeters(cache, tags.and("name", cache.getName())).bindTo(registry));
+    }
+  }
+
+  private static final class CacheMeters extends CacheMeterBinder<CacheserviceCache> {
+    CacheMeters(CacheserviceCache cache, Tags tags) {
+      super(cache, cache.getName(), tags);
+    }
+
+    @Override protected Long size() { return null; }
+    @Override protected Long evictionCount() { return null; }
+    @Override protected long hitCount() { return getCache().hits.sum(); }
+    @Override protected Long missCount() { return getCache().misses.sum(); }
+    @Override protected long putCount() { return getCache().puts.sum(); }
+
+    @Override
+    protected void bindImplementationSpecificMetrics(MeterRegistry registry) {
+      FunctionCounter.builder("cache.removals", getCache(), cache -> cache.removals.sum())
+          .tags(getTagsWithCacheName())
+          .register(registry);
+    }
+  }
+
+  /** ConditionalOnProperty would not find a list in YAML. */
+  static class HasAddresses implements Condition {
+    @Override
+    public boolean matches(ConditionContext context, AnnotatedTypeMetadata metadata) {
+      return Binder.get(context.getEnvironment()).bind("cacheservice.addresses", String[].class).isBound();
+    }
+  }
+
+  static class HasNoCacheType implements Condition {
+    @Override
+    public boolean matches(ConditionContext context, AnnotatedTypeMetadata metadata) {
+      return context.getEnvironment().getProperty("spring.cache.type", "").isEmpty();
+    }
+  }
+}

@@ -1,0 +1,72 @@
+package cacheservice.spring;
+
+import cacheservice.CacheClient;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Consumer;
+import org.springframework.boot.autoconfigure.AutoConfigurationPackages;
+import org.springframework.cache.Cache;
+import org.springframework.cache.CacheManager;
+import org.springframework.context.ApplicationContext;
+import org.springframework.util.ClassUtils;
+
+/**
+ * Spring's caches in a cacheservice cluster. A cache exists as soon as it is named. See docs/guides/spring.md.
+ *
+ * <p>The starter makes one unless the application has a CacheManager. Declare it yourself to use it beside another.
+ */
+public final class CacheserviceCacheManager implements CacheManager, AutoCloseable {
+  final Evictions evictions;
+  private final CacheClient client;
+  private final CacheserviceProperties properties;
+  private final ValueFormat format;
+  private final Map<String, CacheserviceCache> caches = new ConcurrentHashMap<>();
+  private final List<Consumer<CacheserviceCache>> listeners = new ArrayList<>();
+
+  public CacheserviceCacheManager(CacheClient client, CacheserviceProperties properties, ApplicationContext context) {
+    this.client = client;
+    this.properties = properties;
+    var packages = new ArrayList<>(properties.allowedPackages());
+    var beans = context.getAutowireCapableBeanFactory();
+    if (AutoConfigurationPackages.has(beans)) packages.addAll(AutoConfigurationPackages.get(beans));
+    boolean hasHibernate = ClassUtils.isPresent("org.hibernate.Hibernate", getClass().getClassLoader());
+    format = new ValueFormat(packages, context.getClassLoader(), hasHibernate ? new HibernateValues(context) : null);
+    evictions = new Evictions(client);
+    properties.caches().keySet().forEach(this::getCache);
+  }
+
+  @Override
+  public Cache getCache(String name) {
+    Cache cache = caches.get(name);
+    return cache != null ? cache : create(name);
+  }
+
+  private synchronized Cache create(String name) {
+    if (!caches.containsKey(name)) {
+      var cache = new CacheserviceCache(name, properties, client, format, evictions);
+      caches.put(name, cache);
+      listeners.forEach(listener -> listener.accept(cache));
+    }
+    return caches.get(name);
+  }
+
+  /** Calls the listener for each present and future cache. */
+  synchronized void forEachCache(Consumer<CacheserviceCache> listener) {
+    listeners.add(listener);
+    caches.values().forEach(listener);
+  }
+
+  @Override
+  public Collection<String> getCacheNames() {
+    return List.copyOf(caches.keySet());
+  }
+
+  /** Makes a last attempt at the evictions that have failed. The client stays open. */
+  @Override
+  public void close() {
+    evictions.close();
+  }
+}

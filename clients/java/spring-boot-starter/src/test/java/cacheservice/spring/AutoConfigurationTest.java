@@ -1,0 +1,133 @@
+package cacheservice.spring;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import cacheservice.CacheServiceException.PermissionDenied;
+import cacheservice.KeyTemplate;
+import cacheservice.spring.shop.Shop;
+import java.io.File;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.stream.Collectors;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+import org.springframework.boot.SpringApplication;
+import org.springframework.boot.autoconfigure.AutoConfigurations;
+import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
+import org.springframework.boot.autoconfigure.ssl.SslAutoConfiguration;
+import org.springframework.boot.cache.autoconfigure.CacheAutoConfiguration;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.cache.CacheManager;
+import org.springframework.cache.annotation.Cacheable;
+import org.springframework.cache.annotation.EnableCaching;
+import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
+import org.springframework.cache.support.NoOpCacheManager;
+
+class AutoConfigurationTest {
+  @EnableCaching
+  static class Caching {}
+
+  private final ApplicationContextRunner bare =
+      new ApplicationContextRunner()
+          .withUserConfiguration(Caching.class, Shop.class)
+          .withConfiguration(
+              AutoConfigurations.of(CacheAutoConfiguration.class, CacheserviceAutoConfiguration.class, SslAutoConfiguration.class));
+  private final ApplicationContextRunner unreachable = bare.withPropertyValues("cacheservice.addresses[0]=127.0.0.1:1");
+
+  private static void assertManager(ApplicationContextRunner runner, Class<?> type) {
+    runner.run(context -> {
+      assertThat(context.getBean(CacheManager.class)).isInstanceOf(type);
+      assertThat(context.getBean(Shop.class).plain(1, () -> "tea")).isEqualTo("tea");
+    });
+  }
+
+  @Test
+  void theAddressesWinOverDetectionButNotOverAChoice() {
+    assertManager(bare, ConcurrentMapCacheManager.class);
+    assertManager(unreachable, CacheserviceCacheManager.class);
+    assertManager(unreachable.withPropertyValues("spring.cache.type=none"), NoOpCacheManager.class);
+    assertManager(unreachable.withBean(ConcurrentMapCacheManager.class, ConcurrentMapCacheManager::new), ConcurrentMapCacheManager.class);
+  }
+
+  @Test
+  void wrongPropertiesFailTheStart() {
+    for (String property : new String[] {"caches.a.time-to-live=-1s", "token=secret", "ssl.bundle=missing"}) {
+      unreachable.withPropertyValues("cacheservice." + property).run(context -> assertThat(context).hasFailed());
+    }
+  }
+
+  @EnableCaching
+  @ImportAutoConfiguration(CacheserviceAutoConfiguration.class)
+  public static class Minimal {
+    @Cacheable("minimal")
+    public Long now(Object key) {
+      if (key instanceof Integer) throw new IllegalStateException();
+      return System.nanoTime();
+    }
+
+    public static void main(String[] arguments) {
+      try (var context = SpringApplication.run(Minimal.class, arguments)) {
+        Minimal bean = context.getBean(Minimal.class);
+        assertThat(bean.now("a")).isEqualTo(bean.now("a"));
+        assertThatThrownBy(() -> bean.now(1)).isInstanceOf(IllegalStateException.class);
+        assertThatThrownBy(() -> bean.now(bean)).hasMessageContaining("no stable spelling");
+      }
+    }
+  }
+
+  @Test
+  void theOptionalLibrariesMayBeAbsent() throws Exception {
+    String classPath =
+        Stream.of(System.getProperty("java.class.path").split(File.pathSeparator))
+            .filter(jar -> !Path.of(jar).getFileName().toString()
+                .matches(".*(hibernate|persistence|react|micrometer-core|data-|web|servlet|tomcat).*"))
+            .collect(Collectors.joining(File.pathSeparator));
+    var process =
+        new ProcessBuilder("java", "-XX:TieredStopAtLevel=1", "-cp", classPath, Minimal.class.getName(),
+                "--cacheservice.addresses=" + Node.SHARED.address, "--cacheservice.timeout=30s")
+            .redirectErrorStream(true)
+            .start();
+    String output = new String(process.getInputStream().readAllBytes());
+    assertThat(process.waitFor()).as(output).isZero();
+  }
+
+  @Test
+  void propertiesHaveDescriptionsForIdes() {
+    assertThat(Path.of("target/classes/META-INF/spring-configuration-metadata.json"))
+        .content().contains("cacheservice.ssl.bundle", "cacheservice.time-to-live", "Addresses of one or more nodes");
+  }
+
+  @Test
+  void aBundleAndATokenReachASecuredNode(@TempDir Path folder) throws Exception {
+    String openssl = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=cacheservice -addext subjectAltName=DNS:cacheservice"
+        + " -keyout tls.key -out tls.crt";
+    assertThat(new ProcessBuilder(openssl.split(" ")).directory(folder.toFile()).start().waitFor()).isZero();
+    Files.writeString(folder.resolve("access.toml"), """
+        [nodes]
+        certificates = ["cacheservice"]
+        [applications.shop]
+        tokens = ["sha256:%s"]
+        read = ["products:"]
+        write = ["products:"]
+        """.formatted(KeyTemplate.digest("secret".getBytes())));
+    var node = new Node("""
+        {"access_file": "DIR/access.toml",
+         "tls": {"ca": "DIR/tls.crt", "cert": "DIR/tls.crt", "key": "DIR/tls.key", "server_name": "cacheservice"}}"""
+        .replace("DIR", folder.toString()));
+    bare.withPropertyValues(
+            "cacheservice.addresses=" + node.address, "cacheservice.timeout=30s", "cacheservice.token=secret",
+            "cacheservice.ssl.bundle=cache", "cacheservice.ssl.server-name=cacheservice",
+            "spring.ssl.bundle.pem.cache.truststore.certificate=file:" + folder.resolve("tls.crt"),
+            "spring.ssl.bundle.pem.cache.keystore.certificate=file:" + folder.resolve("tls.crt"),
+            "spring.ssl.bundle.pem.cache.keystore.private-key=file:" + folder.resolve("tls.key"))
+        .run(context -> {
+          Shop shop = context.getBean(Shop.class);
+          shop.plain(1, () -> "tea");
+          assertThat(shop.plain(1, CachingTest.NO_QUERY)).isEqualTo("tea");
+          assertThat(shop.brief(1, () -> "without a right")).isEqualTo("without a right");
+          assertThatThrownBy(() -> context.getBean(CacheManager.class).getCache("brief").evict(1)).isInstanceOf(PermissionDenied.class);
+        });
+  }
+}
