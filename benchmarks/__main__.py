@@ -11,7 +11,7 @@ BENCHMARKS = {
     "store": "all_figures churn compression compression_hits hit_ratio memory miss_causes plot policies"
     " speed",
     "client": "adapters builds frameworks go grpc_responses near_cache operations peers reconnects"
-    " redis_protocol scripts stubs typescript",
+    " redis_protocol scripts spring stubs typescript",
     "cluster": "abuse capacity density failover fleet follow follow_backfill follow_migrations"
     " follow_race full_pods idle job_queues leaderboard leaderboard_faults"
     " membership moving production proxies regions sql strict tail transports",
