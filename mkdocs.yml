@@ -69,6 +69,7 @@ nav:
           - gRPC services: guides/grpc-services.md
           - guides/django.md
           - guides/fastapi.md
+          - guides/spring.md
           - SQLAlchemy: guides/sqlalchemy.md
           - guides/dogpile.md
           - Go: guides/go.md

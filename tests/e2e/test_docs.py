@@ -32,7 +32,21 @@ PAGES = [
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 RUN = {"python", "sh", "console"}
-LANGUAGES = RUN | {"toml", "ini", "yaml", "go", "java", "ts", "xml", "cmake", "cpp", "rust", "proto", "text"}
+LANGUAGES = RUN | {
+    "toml",
+    "ini",
+    "yaml",
+    "go",
+    "java",
+    "ts",
+    "xml",
+    "cmake",
+    "cpp",
+    "rust",
+    "properties",
+    "proto",
+    "text",
+}
 BLOCKS = {page: blocks_of(page) for page in PAGES}
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
@@ -199,7 +213,7 @@ def test_the_function_in_java_is_the_one_that_is_tested() -> None:
     assert indent(block.code, "  ") in (ROOT / "tests/e2e/java_client/Client.java").read_text()
 
 
-@pytest.mark.parametrize("page", ["java.md", "grpc-services.md"])
+@pytest.mark.parametrize("page", ["java.md", "grpc-services.md", "spring.md"])
 def test_samples_in_java_are_quoted_from_its_tests(page: str) -> None:
     tests = " ".join(
         word for path in ROOT.glob("clients/java/**/*Test.java") for word in path.read_text().split()
