@@ -18,6 +18,8 @@ from cacheservice.util.address import join_address
 
 REDIS_VERSION = "7.4.0"
 """The version by which clients choose their commands: the first with expiring hash fields."""
+HELLO_VERSION = "8.0.0"
+"""From this version on, rueidis and valkey-go probe with CLUSTER SHARDS, which no other client needs."""
 MAX_LABEL_BYTES = 256
 
 _PONG = Status("PONG")
@@ -80,7 +82,7 @@ def _log_in(connection: Connection, token: bytes) -> None:
         raise Error(_WRONG_PASSWORD)
 
 
-@command("hello", -1, f"Reports Redis {REDIS_VERSION}.")
+@command("hello", -1, f"Reports Redis {HELLO_VERSION}, whereas `INFO` reports {REDIS_VERSION}.")
 def hello(connection: Connection, args: list[bytes]) -> Reply:
     not_a_number = "ERR Protocol version is not an integer or out of range"
     version = integer(args[1], not_a_number) if len(args) > 1 else connection.version
@@ -103,7 +105,7 @@ def hello(connection: Connection, args: list[bytes]) -> Reply:
         )
     connection.labels.update(labels)
     connection.version = version
-    server = ["server", "redis", "version", REDIS_VERSION, "proto", version, "id", connection.id]
+    server = ["server", "redis", "version", HELLO_VERSION, "proto", version, "id", connection.id]
     return Map([*server, "mode", "standalone", "role", "master", "modules", []])
 
 

@@ -17,8 +17,8 @@ def is_stackexchange(connection: Connection) -> bool:
 def is_probing(connection: Connection) -> bool:
     """Whether a CLUSTER command on this connection is taken for a probe.
 
-    rueidis and valkey-go probe with CLUSTER SLOTS. A program can change their name, but by default they also
-    track with OPTIN. Of the clients for Redis Cluster only GLIDE selects a database, and it never probes.
+    rueidis and valkey-go may probe with CLUSTER SLOTS. A program can change their name, but by default they
+    also track with OPTIN. Of the clients for Redis Cluster only GLIDE selects a database; it never probes.
     """
     tracking, library = Tracking.of(connection), connection.labels.get("lib-name", "")
     return (
