@@ -12,16 +12,20 @@ import com.esotericsoftware.kryo.serializers.DefaultArraySerializers;
 import com.esotericsoftware.kryo.serializers.DefaultSerializers;
 import com.esotericsoftware.kryo.serializers.EnumNameSerializer;
 import com.esotericsoftware.kryo.serializers.ImmutableSerializer;
-import com.esotericsoftware.kryo.serializers.RecordSerializer;
 import com.esotericsoftware.kryo.util.MapReferenceResolver;
 import com.esotericsoftware.kryo.util.Pool;
+import java.lang.reflect.Constructor;
 import java.lang.reflect.Field;
 import java.lang.reflect.Modifier;
+import java.lang.reflect.RecordComponent;
 import java.math.BigDecimal;
 import java.math.BigInteger;
 import java.net.URI;
+import java.time.Instant;
+import java.time.ZoneId;
+import java.time.ZonedDateTime;
 import java.util.*;
-import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.*;
 import java.util.stream.Stream;
 import org.objenesis.strategy.StdInstantiatorStrategy;
 import org.springframework.beans.BeanUtils;
@@ -38,7 +42,7 @@ import org.springframework.util.ReflectionUtils;
  */
 final class ValueFormat {
   /** Tells our entries from those of other writers, and from another version of this format. */
-  private static final int MAGIC = 0xCA5E0001;
+  private static final int MAGIC = 0xCA5E0002;
 
   private static final int MAX_DEPTH = 400;
   private static final int MAX_BYTES = 64 << 20;
@@ -51,6 +55,10 @@ final class ValueFormat {
       List.of("org.springframework.data.domain", "org.springframework.data.jpa.domain");
   private static final List<String> COLLECTIONS =
       List.of("java.util", "org.hibernate.collection", "kotlin.collections");
+  private static final Set<Class<?>> KEPT_COLLECTIONS =
+      Set.of(
+          ArrayDeque.class, LinkedList.class, Vector.class, Stack.class, Hashtable.class, ConcurrentHashMap.class,
+          ConcurrentLinkedQueue.class, ConcurrentLinkedDeque.class, CopyOnWriteArrayList.class, CopyOnWriteArraySet.class);
   private static final Set<String> ENTITIES = Set.of("jakarta.persistence.Entity", "jakarta.persistence.Embeddable");
 
   private final List<String> packages;
@@ -166,6 +174,7 @@ final class ValueFormat {
       if (type.isArray() || JDK_VALUES.contains(type) || EnumSet.class.isAssignableFrom(type)) {
         return super.getDefaultSerializer(type);
       }
+      if (type == ZonedDateTime.class) return new ZonedDateTimes();
       if (type.getPackageName().equals("java.time")
           && super.getDefaultSerializer(type) instanceof ImmutableSerializer<?> known) {
         return known;
@@ -188,7 +197,7 @@ final class ValueFormat {
   /** An object, preceded by a digest of its class's fields where that class first occurs in an entry. */
   private static final class Fields extends Serializer<Object> {
     private final List<Field> fields = new ArrayList<>();
-    private final RecordSerializer<Object> record;
+    private final Constructor<?> record;
     private final boolean entity;
     private final long shape;
 
@@ -198,12 +207,21 @@ final class ValueFormat {
           && ReflectionUtils.findMethod(type, "readObject", java.io.ObjectInputStream.class) != null) {
         throw new KryoException("a cached value cannot contain a " + type.getName() + ", which has its own readObject");
       }
-      // Plain fields come first, so that an object has its id when a cycle leads back to it.
-      fields.sort(
-          Comparator.comparing((Field field) -> !BeanUtils.isSimpleValueType(field.getType()))
-              .thenComparing(Field::toGenericString));
+      if (ReflectionUtils.findMethod(type, "readResolve") != null) {
+        throw new KryoException("a cached value cannot contain a " + type.getName() + ", which has its own readResolve");
+      }
+      if (type.isRecord()) {
+        var names = Stream.of(type.getRecordComponents()).map(RecordComponent::getName).toList();
+        fields.sort(Comparator.comparing(field -> names.indexOf(field.getName())));
+        record = canonicalConstructor(type);
+      } else {
+        // Plain fields come first, so that an object has its id when a cycle leads back to it.
+        fields.sort(
+            Comparator.comparing((Field field) -> !BeanUtils.isSimpleValueType(field.getType()))
+                .thenComparing(Field::toGenericString));
+        record = null;
+      }
       fields.forEach(field -> field.setAccessible(true));
-      record = type.isRecord() ? new RecordSerializer<>(type) : null;
       entity = isEntity(type) && record == null;
       String description = fields.stream().map(Field::toGenericString).toList().toString();
       shape = UUID.nameUUIDFromBytes(description.getBytes(UTF_8)).getLeastSignificantBits();
@@ -213,8 +231,7 @@ final class ValueFormat {
     @SuppressWarnings("unchecked")
     public void write(Kryo kryo, Output output, Object value) {
       if (kryo.getGraphContext().put(this, this) == null) output.writeLong(shape);
-      if (record != null) record.write(kryo, output, value);
-      else for (Field field : fields) kryo.writeClassAndObject(output, ReflectionUtils.getField(field, value));
+      for (Field field : fields) kryo.writeClassAndObject(output, ReflectionUtils.getField(field, value));
     }
 
     @Override
@@ -223,11 +240,32 @@ final class ValueFormat {
       if (kryo.getGraphContext().put(this, this) == null && input.readLong() != shape) {
         throw new KryoException("the fields of " + type.getName() + " have changed");
       }
-      if (record != null) return record.read(kryo, input, type);
+      if (record != null) return readRecord(kryo, input);
       // JPA, too, has an entity's constructor initialize its transient fields.
       Object value = entity ? BeanUtils.instantiateClass(type) : kryo.newInstance(type);
       kryo.reference(value);
       for (Field field : fields) ReflectionUtils.setField(field, value, kryo.readClassAndObject(input));
+      return value;
+    }
+
+    private Constructor<?> canonicalConstructor(Class<?> type) {
+      try {
+        return type.getDeclaredConstructor(fields.stream().map(Field::getType).toArray(Class<?>[]::new));
+      } catch (NoSuchMethodException impossible) {
+        throw new AssertionError(impossible);
+      }
+    }
+
+    /** Only its constructor can make a record, and one that escapes or converts a value would do so a second time. */
+    private Object readRecord(Kryo kryo, Input input) {
+      Object[] components = new Object[fields.size()];
+      Arrays.setAll(components, i -> kryo.readClassAndObject(input));
+      Object value = BeanUtils.instantiateClass(record, components);
+      for (int i = 0; i < components.length; i++) {
+        if (!Objects.deepEquals(components[i], ReflectionUtils.getField(fields.get(i), value))) {
+          throw new KryoException("the constructor of " + record.getName() + " changes its " + fields.get(i).getName());
+        }
+      }
       return value;
     }
   }
@@ -236,8 +274,14 @@ final class ValueFormat {
   private static final class Members extends Serializer<Object> {
     @Override
     public void write(Kryo kryo, Output output, Object value) {
+      // A view such as unmodifiableMap reveals only through its spliterator that a comparator finds its keys.
+      Object keys = value instanceof Map<?, ?> map ? map.keySet() : value;
+      Spliterator<?> order = keys instanceof Set<?> set ? set.spliterator() : Spliterators.emptySpliterator();
+      boolean isSorted = value instanceof SortedSet || value instanceof SortedMap || order.hasCharacteristics(Spliterator.SORTED);
+      output.writeBoolean(isSorted);
       if (value instanceof SortedSet<?> set) kryo.writeClassAndObject(output, set.comparator());
-      if (value instanceof SortedMap<?, ?> map) kryo.writeClassAndObject(output, map.comparator());
+      else if (value instanceof SortedMap<?, ?> map) kryo.writeClassAndObject(output, map.comparator());
+      else if (isSorted) kryo.writeClassAndObject(output, order.getComparator());
       if (value instanceof EnumMap<?, ?> map) kryo.writeClass(output, map.keySet().iterator().next().getDeclaringClass());
       Object[] members =
           value instanceof Map<?, ?> map
@@ -251,6 +295,10 @@ final class ValueFormat {
     @SuppressWarnings("unchecked")
     public Object read(Kryo kryo, Input input, Class<?> type) {
       Object value = empty(kryo, input, type);
+      // A field or a type argument may name such a class, and would then cause a ClassCastException.
+      if (!type.isInstance(value) && within(List.of("java"), type) && type.getConstructors().length > 0) {
+        throw new KryoException("a cached value cannot contain a " + type.getName());
+      }
       kryo.reference(value);
       List<Object> members = new ArrayList<>();
       for (int left = input.readVarInt(true); left > 0; left--) members.add(kryo.readClassAndObject(input));
@@ -266,20 +314,27 @@ final class ValueFormat {
             }
           };
       fill.run();
-      if (!(value instanceof List)) ((Graph) kryo).refills.add(fill);
+      if (value instanceof List) return value;
+      ((Graph) kryo).refills.add(() -> {
+        fill.run();
+        int size = value instanceof Map<?, ?> map ? 2 * map.size() : ((Collection<?>) value).size();
+        if (size != members.size()) throw new KryoException("a " + type.getName() + " has members that are equal");
+      });
       return value;
     }
 
     @SuppressWarnings("unchecked")
     private static Object empty(Kryo kryo, Input input, Class<?> type) {
-      if (SortedSet.class.isAssignableFrom(type)) return new TreeSet<>((Comparator<?>) kryo.readClassAndObject(input));
-      if (SortedMap.class.isAssignableFrom(type)) return new TreeMap<>((Comparator<?>) kryo.readClassAndObject(input));
+      if (input.readBoolean()) {
+        var order = (Comparator<?>) kryo.readClassAndObject(input);
+        if (type == ConcurrentSkipListMap.class) return new ConcurrentSkipListMap<>(order);
+        if (type == ConcurrentSkipListSet.class) return new ConcurrentSkipListSet<>(order);
+        return Map.class.isAssignableFrom(type) ? new TreeMap<>(order) : new TreeSet<>(order);
+      }
       if (type == EnumMap.class) return new EnumMap<>(kryo.readClass(input).getType());
-      if (type == ConcurrentHashMap.class) return new ConcurrentHashMap<>();
+      if (KEPT_COLLECTIONS.contains(type)) return BeanUtils.instantiateClass(type);
       if (Map.class.isAssignableFrom(type)) return new LinkedHashMap<>();
-      if (Set.class.isAssignableFrom(type)) return new LinkedHashSet<>();
-      if (type == ArrayDeque.class) return new ArrayDeque<>();
-      return type == LinkedList.class ? new LinkedList<>() : new ArrayList<>();
+      return Set.class.isAssignableFrom(type) ? new LinkedHashSet<>() : new ArrayList<>();
     }
   }
 
@@ -296,6 +351,21 @@ final class ValueFormat {
       Objects.checkIndex(input.readVarInt(true), input.limit());
       input.setPosition(start);
       return super.read(kryo, input, type);
+    }
+  }
+
+  /** Kryo's own serializer drops the offset, and so moves a time in the hour that repeats when summer time ends. */
+  private static final class ZonedDateTimes extends Serializer<ZonedDateTime> {
+    @Override
+    public void write(Kryo kryo, Output output, ZonedDateTime time) {
+      output.writeLong(time.toEpochSecond());
+      output.writeInt(time.getNano());
+      output.writeString(time.getZone().getId());
+    }
+
+    @Override
+    public ZonedDateTime read(Kryo kryo, Input input, Class<? extends ZonedDateTime> type) {
+      return Instant.ofEpochSecond(input.readLong(), input.readInt()).atZone(ZoneId.of(input.readString()));
     }
   }
 

@@ -10,6 +10,7 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.*;
 import java.util.*;
+import java.util.concurrent.*;
 import javax.tools.ToolProvider;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
@@ -19,6 +20,21 @@ import org.springframework.data.domain.*;
 class ValueFormatTest {
   enum Plan { PRO { }, FREE }
   private record Order(long id, Plan plan, List<String> lines, Optional<Instant> paid) {}
+
+  private record Html(String text) {
+    Html { text = text.replace("&", "&amp;"); }
+  }
+
+  private record Card(String number, List<String> holders) {
+    Card { holders = List.copyOf(holders); }
+    @Override public String number() { return "****"; }
+  }
+
+  static final class Singleton {
+    static final Singleton INSTANCE = new Singleton();
+
+    Object readResolve() { return INSTANCE; }
+  }
 
   /** It is not Serializable, has no default constructor, and hashes a field that a cycle reaches late. */
   static final class Member {
@@ -51,6 +67,7 @@ class ValueFormatTest {
         Arrays.asList(1, null), Collections.unmodifiableList(List.of(1, 2).subList(0, 1)), Collections.singletonMap(null, null),
         EnumSet.of(Plan.PRO), new EnumMap<>(Map.of(Plan.FREE, 1)), new TreeMap<>(Map.of("a", 1)),
         new Order(1, Plan.PRO, List.of("tea"), Optional.of(Instant.EPOCH)), Page.empty(),
+        ZonedDateTime.parse("2026-10-25T02:30+01:00[Europe/Paris]"), new Card("1234", List.of("Ada")), new Html("tea"),
         new PageImpl<>(List.of("a"), PageRequest.of(2, 1, Sort.by("name").descending()), 9), new SliceImpl<>(List.of(1)));
   }
 
@@ -76,6 +93,26 @@ class ValueFormatTest {
     for (Object value : List.of(cyclic, lambda, new IdentityHashMap<>(), new TreeSet<>(String.CASE_INSENSITIVE_ORDER), new ArrayList<>() {})) {
       assertThatThrownBy(() -> format.codec(ResolvableType.NONE).encode(value)).isInstanceOf(RuntimeException.class);
     }
+  }
+
+  @Test
+  void whatOnlyLooksLikePlainDataIsRefused() {
+    var headers = Collections.unmodifiableMap(new TreeMap<>(String.CASE_INSENSITIVE_ORDER));
+    Set<Html> twins = Collections.newSetFromMap(new IdentityHashMap<>());
+    Collections.addAll(twins, new Html("tea"), new Html("tea"));
+    for (Object value : List.of(new Html("a&b"), Singleton.INSTANCE, headers, twins, new ArrayBlockingQueue<>(1))) {
+      assertThatThrownBy(() -> format.codec(ResolvableType.NONE).encode(value), "%s", value.getClass())
+          .isInstanceOf(RuntimeException.class);
+    }
+  }
+
+  @Test
+  void collectionsKeepTheirClassAndTheirWayOfFindingMembers() {
+    for (Object value : List.of(new Stack<>(), new CopyOnWriteArrayList<>(), new Hashtable<>(), new ConcurrentSkipListMap<>())) {
+      assertThat(format.decode(format.encode(value))).hasSameClassAs(value);
+    }
+    var prices = Collections.unmodifiableSet(new TreeSet<>(Set.of(new BigDecimal("1.0"))));
+    assertThat(((Set<?>) format.decode(format.encode(prices))).contains(BigDecimal.ONE)).isTrue();
   }
 
   @Test
