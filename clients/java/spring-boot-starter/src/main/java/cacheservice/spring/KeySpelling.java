@@ -42,7 +42,7 @@ final class KeySpelling {
       Set.of(Byte.class, Short.class, Integer.class, Long.class, BigInteger.class, UUID.class);
   /** Besides those of java.time, the types whose toString is complete and the same in every locale. */
   private static final Set<Class<?>> PRINTABLE =
-      Set.of(Character.class, BigDecimal.class, URI.class, Locale.class, Currency.class);
+      Set.of(Character.class, BigDecimal.class, URI.class, Currency.class);
 
   private final String namespace;
   private final KeyTemplate template;
@@ -75,6 +75,8 @@ final class KeySpelling {
     if (PRINTABLE.contains(type) || type.getName().startsWith("java.time.") && isTime(value)) {
       return call(type.getSimpleName(), value.toString());
     }
+    // The first spelling omits the script of a locale without a language, and the second an ill-formed part.
+    if (value instanceof Locale locale) return call("Locale", locale.toString(), locale.toLanguageTag());
     // The decimal digits of some numbers changed in Java 19.
     if (value instanceof Double || value instanceof Float) {
       return call(type.getSimpleName(), Double.toHexString(((Number) value).doubleValue()));

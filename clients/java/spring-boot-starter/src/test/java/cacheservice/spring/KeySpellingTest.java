@@ -34,6 +34,7 @@ class KeySpellingTest {
         new Date(0), new Date(1), new java.sql.Date(0), new Timestamp(0), Timestamp.from(Instant.ofEpochSecond(0, 1)),
         LocalDate.of(1926, 1, 2), LocalDate.of(2026, 1, 2), LocalTime.of(1, 2, 3), LocalTime.of(1, 2, 4), Instant.EPOCH,
         Duration.ZERO, ZoneId.of("Europe/Paris"), Locale.GERMANY, Locale.GERMAN,
+        Locale.forLanguageTag("und-Latn"), Locale.forLanguageTag("und-Cyrl"),
         new Query("a", 1), new Query("a", null), new Search("a", 1), Pageable.unpaged(), Pageable.unpaged(Sort.by("a")),
         PageRequest.of(0, 5), PageRequest.of(1, 5), PageRequest.of(0, 5, Sort.by("a")), Sort.unsorted(), Sort.by("a"),
         Sort.by("a").descending(), Sort.by(Sort.Order.asc("a").ignoreCase()), Sort.by(Sort.Order.asc("a").nullsLast()),
