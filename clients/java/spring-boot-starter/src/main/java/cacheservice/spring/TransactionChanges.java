@@ -53,6 +53,12 @@ final class TransactionChanges implements TransactionSynchronization {
     return changes.containsKey(key) || changes.containsKey(start);
   }
 
+  /** A {@code @TransactionalEventListener} is a callback like this one, and must not find the old values. */
+  @Override
+  public int getOrder() {
+    return HIGHEST_PRECEDENCE;
+  }
+
   @Override
   public void savepointRollback(Object savepoint) {
     isPartial = true;

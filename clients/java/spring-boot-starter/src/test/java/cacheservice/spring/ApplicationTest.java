@@ -146,6 +146,20 @@ class ApplicationTest {
   }
 
   @Test
+  void aListenerAfterTheCommitDoesNotFindTheOldValue() {
+    shop.put(id, "old");
+    var seen = new CompletableFuture<String>();
+    transactions.executeWithoutResult(status -> {
+      TransactionSynchronizationManager.registerSynchronization(
+          new TransactionSynchronization() {
+            @Override public void afterCompletion(int outcome) { seen.complete(cache("products").get(id, () -> "new")); }
+          });
+      shop.evict(id);
+    });
+    assertThat(seen).isCompletedWithValue("new");
+  }
+
+  @Test
   void aRefusedLoadIsA503InMvcAndWebFlux() throws Exception {
     for (int i = 0; i < 2; i++) assertThatThrownBy(() -> shop.failing("tea", NO_QUERY)).isInstanceOf(IllegalStateException.class);
     try (var reactive = start("spring.main.web-application-type=reactive",
