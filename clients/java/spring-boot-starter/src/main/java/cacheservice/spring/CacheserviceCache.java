@@ -10,6 +10,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.LongAdder;
 import java.util.function.Predicate;
 import java.util.function.Supplier;
@@ -26,15 +27,15 @@ final class CacheserviceCache implements Cache {
   private static final Log LOG = LogFactory.getLog(CacheserviceCache.class);
   private static final long WARNING_NANOS = TimeUnit.SECONDS.toNanos(10);
 
-  final LongAdder hits = new LongAdder(), misses = new LongAdder(), puts = new LongAdder(), removals = new LongAdder();
+  final LongAdder hits, misses, puts, removals;
   private final String name;
   private final KeySpelling keys;
   private final Duration timeToLive;
   private final CacheClient client;
   private final ValueFormat format;
   private final Evictions evictions;
-  private final EntryOptions<Object> untyped;
-  private volatile long lastWarning = System.nanoTime() - WARNING_NANOS;
+  private final EntryOptions<Object> unleased;
+  private final AtomicLong lastWarning;
 
   CacheserviceCache(
       String name, CacheserviceProperties properties, CacheClient client, ValueFormat format, Evictions evictions) {
@@ -44,7 +45,27 @@ final class CacheserviceCache implements Cache {
     this.evictions = evictions;
     keys = new KeySpelling(properties.prefix(), name);
     timeToLive = properties.timeToLive(name);
-    untyped = options(ResolvableType.NONE);
+    unleased = options(ResolvableType.NONE);
+    lastWarning = new AtomicLong(System.nanoTime() - WARNING_NANOS);
+    hits = new LongAdder();
+    misses = new LongAdder();
+    puts = new LongAdder();
+    removals = new LongAdder();
+  }
+
+  private CacheserviceCache(CacheserviceCache cache, ResolvableType type) {
+    name = cache.name;
+    client = cache.client;
+    format = cache.format;
+    evictions = cache.evictions;
+    keys = cache.keys;
+    timeToLive = cache.timeToLive;
+    unleased = options(type);
+    lastWarning = cache.lastWarning;
+    hits = cache.hits;
+    misses = cache.misses;
+    puts = cache.puts;
+    removals = cache.removals;
   }
 
   @Override
@@ -164,6 +185,11 @@ final class CacheserviceCache implements Cache {
 
   // Reading without a lease
 
+  /** Returns this cache as a method sees it that returns this type: an entry of another type is a miss. */
+  Cache expecting(ResolvableType type) {
+    return new CacheserviceCache(this, type);
+  }
+
   @Override
   public ValueWrapper get(Object key) {
     return retrieve(key).join();
@@ -186,7 +212,7 @@ final class CacheserviceCache implements Cache {
     var transaction = TransactionChanges.current();
     if (transaction != null && transaction.covers(spelled, keys.start())) return CompletableFuture.completedFuture(null);
     return client
-        .lookupAsync(spelled, untyped.codec())
+        .lookupAsync(spelled, unleased.codec())
         .handle(
             (found, error) -> {
               if (error != null) warn("could not be read", unwrap(error));
@@ -208,7 +234,7 @@ final class CacheserviceCache implements Cache {
   private void store(String key, Object value) {
     try {
       if (client.isAvailable()) {
-        client.set(key, value, untyped);
+        client.set(key, value, unleased);
         puts.increment();
         return;
       }
@@ -222,11 +248,11 @@ final class CacheserviceCache implements Cache {
   public ValueWrapper putIfAbsent(Object key, Object value) {
     String spelled = spell(key);
     for (int attempt = 0; attempt < 3; attempt++) {
-      if (client.setIfAbsent(spelled, value, untyped)) {
+      if (client.setIfAbsent(spelled, value, unleased)) {
         puts.increment();
         return null;
       }
-      var found = client.lookup(spelled, untyped.codec());
+      var found = client.lookup(spelled, unleased.codec());
       if (found.isPresent()) return new SimpleValueWrapper(found.get().value());
     }
     throw new IllegalStateException(spelled + " keeps changing");
@@ -266,8 +292,8 @@ final class CacheserviceCache implements Cache {
   }
 
   private void warn(String what, Throwable error) {
-    if (System.nanoTime() - lastWarning < WARNING_NANOS) return;
-    lastWarning = System.nanoTime();
+    if (System.nanoTime() - lastWarning.get() < WARNING_NANOS) return;
+    lastWarning.set(System.nanoTime());
     LOG.warn("the cache " + name + " " + what + ": " + error.getMessage());
   }
 }

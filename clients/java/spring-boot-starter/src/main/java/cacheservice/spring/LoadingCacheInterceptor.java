@@ -2,15 +2,21 @@ package cacheservice.spring;
 
 import io.grpc.Context;
 import java.lang.reflect.Method;
+import java.util.Collection;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Predicate;
+import org.aopalliance.intercept.MethodInvocation;
+import org.springframework.aop.ProxyMethodInvocation;
 import org.springframework.aop.framework.AopProxyUtils;
+import org.springframework.aop.interceptor.ExposeInvocationInterceptor;
 import org.springframework.beans.factory.BeanFactory;
+import org.springframework.cache.Cache;
 import org.springframework.cache.interceptor.CacheInterceptor;
+import org.springframework.cache.interceptor.CacheOperation;
 import org.springframework.cache.interceptor.CacheOperationInvoker;
 import org.springframework.cache.interceptor.CacheableOperation;
 import org.springframework.context.expression.AnnotatedElementKey;
@@ -33,7 +39,7 @@ import reactor.core.publisher.Mono;
  */
 @SuppressWarnings("serial")
 final class LoadingCacheInterceptor extends CacheInterceptor {
-  private final Map<AnnotatedElementKey, ResolvableType> returnTypes = new ConcurrentHashMap<>();
+  private final Map<AnnotatedElementKey, ResolvableType> valueTypes = new ConcurrentHashMap<>();
   private volatile boolean started;
 
   LoadingCacheInterceptor(CacheInterceptor original, BeanFactory beans) {
@@ -48,6 +54,30 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     started = true;
   }
 
+  /**
+   * A method with a future or a publisher runs in another thread, where aspects must find the invocation too. It runs
+   * again for each subscription, and an invocation that proceeds twice would skip the remaining interceptors.
+   */
+  @Override
+  public Object invoke(MethodInvocation invocation) throws Throwable {
+    if (!(invocation instanceof ProxyMethodInvocation original) || KotlinDetector.isSuspendingFunction(invocation.getMethod())) {
+      return super.invoke(invocation);
+    }
+    CacheOperationInvoker invoker =
+        () -> {
+          try {
+            return ExposeInvocationInterceptor.INSTANCE.invoke(original.invocableClone());
+          } catch (Throwable error) {
+            throw new CacheOperationInvoker.ThrowableWrapper(error);
+          }
+        };
+    try {
+      return execute(invoker, invocation.getThis(), invocation.getMethod(), invocation.getArguments());
+    } catch (CacheOperationInvoker.ThrowableWrapper wrapper) {
+      throw wrapper.getOriginal();
+    }
+  }
+
   @Override
   protected Object execute(CacheOperationInvoker invoker, Object target, Method method, Object[] arguments) {
     Class<?> targetClass = AopProxyUtils.ultimateTargetClass(target);
@@ -57,15 +87,40 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
         && operations.iterator().next() instanceof CacheableOperation operation
         && !KotlinDetector.isSuspendingFunction(method)) {
       var call = new Call(getCacheOperationMetadata(operation, method, targetClass), arguments, target);
-      if (call.cache != null) return call.run(invoker, returnType(method, targetClass));
+      if (call.cache != null) return call.run(invoker, valueType(method, targetClass));
     }
     return super.execute(invoker, target, method, arguments);
   }
 
-  private ResolvableType returnType(Method method, Class<?> targetClass) {
-    return returnTypes.computeIfAbsent(
+  /** The methods that Spring handles must not get an entry of another type either. */
+  @Override
+  protected CacheOperationContext getOperationContext(
+      CacheOperation operation, Method method, Object[] arguments, Object target, Class<?> targetClass) {
+    if (!(operation instanceof CacheableOperation)) {
+      return super.getOperationContext(operation, method, arguments, target, targetClass);
+    }
+    ResolvableType type = valueType(method, targetClass);
+    return new CacheOperationContext(getCacheOperationMetadata(operation, method, targetClass), arguments, target) {
+      @Override
+      protected Collection<? extends Cache> getCaches() {
+        return super.getCaches().stream()
+            .map(cache -> cache instanceof CacheserviceCache ours ? ours.expecting(type) : cache)
+            .toList();
+      }
+    };
+  }
+
+  /** Returns the type of what is cached, which is the content of an Optional, a future or a publisher. */
+  private ResolvableType valueType(Method method, Class<?> targetClass) {
+    return valueTypes.computeIfAbsent(
         new AnnotatedElementKey(method, targetClass),
-        key -> ResolvableType.forType(GenericTypeResolver.resolveType(method.getGenericReturnType(), targetClass)));
+        key -> {
+          var type = ResolvableType.forType(GenericTypeResolver.resolveType(method.getGenericReturnType(), targetClass));
+          Class<?> declared = method.getReturnType();
+          ReactiveAdapter adapter = ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared);
+          if (adapter != null && adapter.isMultiValue()) return ResolvableType.forClassWithGenerics(List.class, type.getGeneric());
+          return adapter != null || declared == Optional.class || declared == CompletableFuture.class ? type.getGeneric() : type;
+        });
   }
 
   /** Throws the method's own exception, by which the client decides whether an old value may replace it. */
@@ -97,18 +152,16 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       Class<?> declared = getMethod().getReturnType();
       if (declared == CompletableFuture.class) {
         return cache.loadAsync(
-            cache.spell(key), type.getGeneric(), this::canPutToCache, () -> (CompletableFuture<Object>) proceed(invoker));
+            cache.spell(key), type, this::canPutToCache, () -> (CompletableFuture<Object>) proceed(invoker));
       }
       ReactiveAdapter adapter = ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared);
       if (adapter != null) {
-        return Reactive.load(cache, cache.spell(key), type.getGeneric(), this::canPutToCache, adapter, invoker);
+        return Reactive.load(cache, cache.spell(key), type, this::canPutToCache, adapter, invoker);
       }
       boolean optional = declared == Optional.class;
       try {
         Object value =
-            cache.load(
-                cache.spell(key), optional ? type.getGeneric() : type, this::canPutToCache,
-                () -> ObjectUtils.unwrapOptional(proceed(invoker)));
+            cache.load(cache.spell(key), type, this::canPutToCache, () -> ObjectUtils.unwrapOptional(proceed(invoker)));
         return optional && !(value instanceof Optional) ? Optional.ofNullable(value) : value;
       } catch (RuntimeException error) {
         throw error;
@@ -122,12 +175,11 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
   private static final class Reactive {
     /** Each subscription reads the cache, and the method runs with its subscriber's context. */
     static Object load(
-        CacheserviceCache cache, String key, ResolvableType element, Predicate<Object> cacheIf,
+        CacheserviceCache cache, String key, ResolvableType type, Predicate<Object> cacheIf,
         ReactiveAdapter adapter, CacheOperationInvoker invoker) {
       Flux<Object> method = Mono.fromCallable(() -> proceed(invoker)).flatMapMany(adapter::toPublisher);
       boolean many = adapter.isMultiValue();
       Mono<Object> loader = many ? method.collectList().cast(Object.class) : method.singleOrEmpty();
-      ResolvableType type = many ? ResolvableType.forClassWithGenerics(List.class, element) : element;
       // The client recognises a nested load by gRPC's context, which Reactor would not carry to other threads.
       Mono<Object> value =
           Mono.deferContextual(subscriber -> {

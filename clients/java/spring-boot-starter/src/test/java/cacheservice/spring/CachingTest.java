@@ -16,15 +16,19 @@ import java.util.*;
 import java.util.concurrent.*;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.Stream;
+import org.aopalliance.intercept.MethodInterceptor;
 import org.junit.jupiter.api.*;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.EnumSource;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.aop.interceptor.ExposeInvocationInterceptor;
 import org.springframework.boot.WebApplicationType;
 import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
 import org.springframework.boot.builder.SpringApplicationBuilder;
 import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
 import org.springframework.cache.annotation.EnableCaching;
+import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Import;
 import org.springframework.dao.DataAccessResourceFailureException;
@@ -207,6 +211,28 @@ class CachingTest {
     client.delete("products:42");
     shop.put(42, 7);
     assertThat(shop.plain(42L, () -> "coffee")).isEqualTo("coffee");
+  }
+
+  @Test
+  void anEntryOfAnotherTypeIsAMissForAMethodWithSeveralCaches() throws Exception {
+    shop.put(id, 7);
+    assertThat(shop.twoCaches(id, () -> "tea")).isEqualTo("tea");
+    assertThat(other.twoCaches(id, NO_QUERY)).isEqualTo("tea");
+  }
+
+  @Test
+  void laterInterceptorsRunInEachLoadAndFindTheirInvocation() {
+    var checks = new AtomicInteger();
+    var proxy = new ProxyFactory(new Shop());
+    proxy.addAdvisor(ExposeInvocationInterceptor.ADVISOR);
+    proxy.addAdvice(first.getBean(CacheInterceptor.class));
+    proxy.addAdvice((MethodInterceptor) invocation -> {
+      checks.incrementAndGet();
+      return Mono.error(new IOException(ExposeInvocationInterceptor.currentInvocation().getMethod().getName()));
+    });
+    Mono<String> call = ((Shop) proxy.getProxy()).mono(id, Mono.just("tea"));
+    assertThatThrownBy(call.retry(1)::block).hasRootCauseMessage("mono");
+    assertThat(checks).hasValue(2);
   }
 
   @Test
