@@ -21,7 +21,7 @@ import org.springframework.boot.convert.DurationUnit;
  * @param token Token that identifies this service in the nodes' access file.
  * @param ssl TLS for the connections to the nodes.
  */
-@ConfigurationProperties("cacheservice")
+@ConfigurationProperties(prefix = "cacheservice", ignoreUnknownFields = false)
 public record CacheserviceProperties(
     List<String> addresses,
     @DefaultValue("") String prefix,

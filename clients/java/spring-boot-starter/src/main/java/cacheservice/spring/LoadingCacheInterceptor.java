@@ -25,6 +25,7 @@ import org.springframework.core.KotlinDetector;
 import org.springframework.core.ReactiveAdapter;
 import org.springframework.core.ReactiveAdapterRegistry;
 import org.springframework.core.ResolvableType;
+import org.springframework.core.task.TaskDecorator;
 import org.springframework.util.ObjectUtils;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
@@ -40,9 +41,12 @@ import reactor.core.publisher.Mono;
 @SuppressWarnings("serial")
 final class LoadingCacheInterceptor extends CacheInterceptor {
   private final Map<AnnotatedElementKey, ResolvableType> valueTypes = new ConcurrentHashMap<>();
+  private final BeanFactory beans;
+  private List<TaskDecorator> decorators;
   private volatile boolean started;
 
   LoadingCacheInterceptor(CacheInterceptor original, BeanFactory beans) {
+    this.beans = beans;
     setBeanFactory(beans);
     configure(original::getErrorHandler, original::getKeyGenerator, original::getCacheResolver, null);
     setCacheOperationSource(original.getCacheOperationSource());
@@ -51,6 +55,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
   @Override
   public void afterSingletonsInstantiated() {
     super.afterSingletonsInstantiated();
+    decorators = beans.getBeanProvider(TaskDecorator.class).orderedStream().toList();
     started = true;
   }
 
@@ -151,12 +156,14 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       }
       Class<?> declared = getMethod().getReturnType();
       if (declared == CompletableFuture.class) {
+        var method = new CallersThread(invoker, decorators);
         return cache.loadAsync(
-            cache.spell(key), type, this::canPutToCache, () -> (CompletableFuture<Object>) proceed(invoker));
+            cache.spell(key), type, this::canPutToCache, () -> (CompletableFuture<Object>) proceed(method));
       }
       ReactiveAdapter adapter = ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared);
       if (adapter != null) {
-        return Reactive.load(cache, cache.spell(key), type, this::canPutToCache, adapter, invoker);
+        var method = new CallersThread(invoker, decorators);
+        return Reactive.load(cache, cache.spell(key), type, this::canPutToCache, adapter, method);
       }
       boolean optional = declared == Optional.class;
       try {

@@ -30,7 +30,10 @@ import org.springframework.cache.CacheManager;
 import org.springframework.cache.annotation.EnableCaching;
 import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.context.ConfigurableApplicationContext;
+import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
+import org.springframework.context.i18n.LocaleContextHolder;
+import org.springframework.core.task.TaskDecorator;
 import org.springframework.dao.DataAccessResourceFailureException;
 import org.springframework.dao.EmptyResultDataAccessException;
 import org.springframework.dao.QueryTimeoutException;
@@ -49,7 +52,21 @@ class CachingTest {
   @EnableCaching
   @Import(Shop.class)
   @ImportAutoConfiguration(CacheserviceAutoConfiguration.class)
-  static class Application {}
+  static class Application {
+    @Bean
+    TaskDecorator tenants() {
+      return task -> {
+        String tenant = TENANT.get();
+        return () -> {
+          TENANT.set(tenant);
+          task.run();
+          TENANT.remove();
+        };
+      };
+    }
+  }
+
+  static final ThreadLocal<String> TENANT = new ThreadLocal<>();
 
   enum Style {
     PLAIN, SYNC, OPTIONAL, FUTURE, MONO;
@@ -152,6 +169,16 @@ class CachingTest {
     assertThat(style.call(shop, id, () -> null)).isNull();
     assertThat(style.call(other, id, NO_QUERY)).isNull();
     assertThat(cache("products").get(id).get()).isNull();
+  }
+
+  @ParameterizedTest
+  @EnumSource(names = {"PLAIN", "FUTURE"})
+  void aMethodHasItsCallersLocaleAndDecoratedVariables(Style style) throws Exception {
+    TENANT.set("acme");
+    LocaleContextHolder.setLocale(Locale.KOREAN);
+    Callable<String> query = () -> TENANT.get() + " " + LocaleContextHolder.getLocale();
+    assertThat(style.call(shop, id, query)).isEqualTo("acme ko");
+    assertThat(TENANT.get()).isEqualTo("acme");
   }
 
   @Test
