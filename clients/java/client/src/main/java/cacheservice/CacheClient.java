@@ -28,6 +28,7 @@ public final class CacheClient implements AutoCloseable {
 
   final Nodes nodes;
   final LocalLoads localLoads;
+  final LateLoads lateLoads = new LateLoads();
   final Set<Claim<?>> leases = ConcurrentHashMap.newKeySet();
   final long maxWait;
   final int compressAbove;
@@ -69,9 +70,9 @@ public final class CacheClient implements AutoCloseable {
       return this;
     }
 
-    /** The application's token, which needs TLS. */
+    /** The application's token, which needs TLS. White space around it, such as a file's final newline, is ignored. */
     public Builder token(String token) {
-      this.token = token;
+      this.token = token == null ? null : token.strip();
       return this;
     }
 
@@ -119,6 +120,8 @@ public final class CacheClient implements AutoCloseable {
         throw new InvalidArgument("addresses must be one or more of host:port, got " + addresses);
       }
       if (token != null && credentials instanceof InsecureChannelCredentials) throw new InvalidArgument("a token needs TLS");
+      // gRPC would write such a header to its log instead of sending it.
+      if (token != null && !token.matches("[ -~]*")) throw new InvalidArgument("a token must be printable ASCII");
       if (EntryOptions.seconds("timeout", timeout) == 0 || EntryOptions.seconds("maxWait", maxWait) == 0 || maxLoadsInOutage < 1) {
         throw new InvalidArgument("timeout, maxWait and maxLoadsInOutage must be above 0");
       }

@@ -30,20 +30,27 @@ public final class Claim<T> implements AutoCloseable {
   private final Cached<T> found;
   private final ByteString token;
   private final boolean isRecentlyChanged;
-  private final CompletableFuture<Outcome> localLoad;
+  private final LocalLoads.Load localLoad;
+  /** Null unless the load may outlast its caller. See {@link LateLoads}. */
+  private final Context.CancellableContext detached;
+  /** The caller's, unless the application has asked for {@link #context} and got the detached one. */
+  private volatile Context loaderContext;
   private final AtomicBoolean isOpen = new AtomicBoolean();
   /** Complete when the node knows of the lease's end, or will not be told. */
   final CompletableFuture<Void> released = new CompletableFuture<>();
   private final long start = System.nanoTime();
 
-  Claim(Claiming<T> caller, Cached<T> found, GetOrLeaseResponse response, CompletableFuture<Outcome> localLoad) {
+  Claim(Claiming<T> caller, Cached<T> found, GetOrLeaseResponse response, LocalLoads.Load localLoad) {
     this.caller = caller;
     this.found = found;
     this.localLoad = localLoad;
     client = caller.client;
+    loaderContext = caller.context;
     token = response.getLeaseToken();
     isRecentlyChanged = response.getRecentlyChanged();
     isOpen.set(mustLoad());
+    boolean detaches = mustLoad() && Nodes.timeLeft(caller.context, caller.lease()) < caller.lease() && client.lateLoads.areRecent(caller.key);
+    detached = detaches ? client.nodes.detached(caller.context, caller.lease()) : null;
     if (token.isEmpty()) return;
     client.leases.add(this);
     released.thenRun(() -> client.leases.remove(this));
@@ -72,15 +79,22 @@ public final class Claim<T> implements AutoCloseable {
   /** Whether to query the primary database, because its replicas may still have the old row. */
   public boolean isRecentlyChanged() { return isRecentlyChanged; }
 
-  /** The caller's context, marked as this claim's. Run the loader in it, so that its own loads count as nested. */
-  public Context context() { return caller.context.withValue(CURRENT, this); }
+  /**
+   * The caller's context, marked as this claim's. Run the loader in it, so that its own loads count as nested. While the
+   * namespace's loads outlast their callers' deadlines, it ends with the lease instead of the caller.
+   */
+  public Context context() {
+    if (detached != null) loaderContext = detached;
+    return loaderContext.withValue(CURRENT, this);
+  }
 
   /**
-   * Stores the loaded value, or null for a row that does not exist, unless the key has changed meanwhile. If the caller
-   * has left, the loader may have been cut short, and the claim is abandoned instead.
+   * Stores the loaded value, or null for a row that does not exist, unless the key has changed meanwhile. If the
+   * {@link #context} has ended, the loader may have been cut short, and the claim is abandoned instead.
    */
   public CompletableFuture<Void> fill(T value) {
-    if (hasCallerLeft()) return abandon();
+    if (caller.context.getDeadline() != null && hasEnded(caller.context)) client.lateLoads.note(caller.key);
+    if (isCutShort()) return abandon();
     SetRequest.Builder entry;
     try {
       if (!isOpen.get() || caller.options.unless.test(value)) return skip("the application has refused the value");
@@ -106,7 +120,7 @@ public final class Claim<T> implements AutoCloseable {
   public CompletableFuture<Optional<Cached<T>>> fail(Throwable thrown) {
     var error = Nodes.unwrapped(thrown);
     var known = client.kindOf(error);
-    boolean isStopped = hasCallerLeft() || error instanceof InterruptedException || error instanceof CancellationException;
+    boolean isStopped = isCutShort() || error instanceof InterruptedException || error instanceof CancellationException;
     if (isStopped && known != ERROR_KIND_ANSWER) return abandon().thenApply(unused -> Optional.empty());
     var kind = known == ERROR_KIND_OTHER && caller.options.staleIfError > 0 ? ERROR_KIND_OUTAGE : known;
     boolean isSlow = kind != ERROR_KIND_ANSWER && System.nanoTime() - start >= SECOND / 2;
@@ -134,14 +148,15 @@ public final class Claim<T> implements AutoCloseable {
   @Override public void close() { abandon(); }
 
   /** A loader's own gRPC call may notice the deadline before the context does. */
-  private boolean hasCallerLeft() {
-    return caller.context.isCancelled() || Nodes.timeLeft(caller.context, 1) <= 0 || Thread.currentThread().isInterrupted();
-  }
+  private static boolean hasEnded(Context context) { return context.isCancelled() || Nodes.timeLeft(context, 1) <= 0; }
+
+  private boolean isCutShort() { return hasEnded(loaderContext) || Thread.currentThread().isInterrupted(); }
 
   /** Returns whether there is a lease to end. */
   private boolean end(Outcome outcome) {
     if (!isOpen.getAndSet(false)) return false;
-    if (localLoad != null) localLoad.complete(outcome);
+    if (detached != null) caller.context.addListener(ended -> detached.cancel(ended.cancellationCause()), client.nodes.executor);
+    if (localLoad != null) localLoad.end(outcome);
     return localLoad == null;
   }
 

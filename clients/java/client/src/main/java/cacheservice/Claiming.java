@@ -47,6 +47,9 @@ final class Claiming<T> {
     return result;
   }
 
+  /** The time after which this caller's load is overdue, as far as the client knows. */
+  long lease() { return options.lease > 0 ? (long) (options.lease * SECOND) : PATIENCE; }
+
   private long left() { return deadline - System.nanoTime(); }
 
   private DeadlineExceeded late() { return new DeadlineExceeded("the wait for " + key + " has ended; another caller may be loading it"); }
@@ -143,7 +146,7 @@ final class Claiming<T> {
   /** Follows "Within a process" in docs/reference/client-protocol.md. The counts are of the loads that were waited for. */
   private void loadLocally(int unshared, int slowFailures) {
     if (result.isDone()) return;
-    var own = new CompletableFuture<Outcome>();
+    var own = new LocalLoads.Load();
     var other = unshared < 2 ? client.localLoads.running.putIfAbsent(key, own) : null;
     if (other == null) {
       begin(own);
@@ -152,14 +155,11 @@ final class Claiming<T> {
     var ended = new CompletableFuture<Outcome>();
     nodes.unlessDone(ended, left(), () -> fail(late()));
     other.thenAcceptAsync(ended::complete, nodes.executor);
+    other.late.thenAcceptAsync(this::takes, nodes.executor);
     then(ended, (outcome, unused) -> {
       client.localLoads.running.remove(key, other);
-      var entry = outcome.entry();
-      var found = entry == null ? null
-          : Values.decodeOrMiss(key, entry.getAbsent() ? GET_OUTCOME_ABSENT : GET_OUTCOME_HIT, entry.getValue(), options.codec);
-      if (found != null) {
-        deliver(new Claim<>(this, found, GetOrLeaseResponse.getDefaultInstance(), null));
-      } else if (outcome.slowFailure() != null && slowFailures == 1) {
+      if (takes(outcome)) return;
+      if (outcome.slowFailure() != null && slowFailures == 1) {
         var kind = outcome.slowFailure() == ErrorKind.ERROR_KIND_OTHER ? Map.of("error_kind", "OTHER") : Map.<String, String>of();
         fail(new LoadFailed(key + " could not be loaded: two loads in a row have failed slowly").with(kind));
       } else {
@@ -168,14 +168,23 @@ final class Claiming<T> {
     });
   }
 
-  private void begin(CompletableFuture<Outcome> load) {
+  /** Delivers the value of another caller's load, if it has one. */
+  private boolean takes(Outcome outcome) {
+    var entry = outcome.entry();
+    var found = entry == null ? null
+        : Values.decodeOrMiss(key, entry.getAbsent() ? GET_OUTCOME_ABSENT : GET_OUTCOME_HIT, entry.getValue(), options.codec);
+    if (found != null) deliver(new Claim<>(this, found, GetOrLeaseResponse.getDefaultInstance(), null));
+    return found != null;
+  }
+
+  private void begin(LocalLoads.Load load) {
     load.whenComplete((outcome, error) -> client.localLoads.running.remove(key, load));
     result.whenComplete((claim, error) -> { if (error != null) load.complete(Outcome.NONE); });
     var permit = enclosing.isEmpty() ? client.localLoads.admit(load) : CompletableFuture.<Void>completedFuture(null);
     var why = key + " could not be loaded: no node responds, and " + client.localLoads.limit + " loads are running";
     nodes.unlessDone(permit, Math.min(options.maxWait > 0 ? Long.MAX_VALUE : PATIENCE, left() - left() / 10), () -> fail(new OriginBusy(why)));
     permit.thenRunAsync(() -> {
-      nodes.unlessDone(load, options.lease > 0 ? (long) (options.lease * SECOND) : PATIENCE, () -> load.complete(Outcome.NONE));
+      nodes.unlessDone(load, lease(), () -> load.complete(Outcome.NONE));
       deliver(new Claim<>(this, null, GetOrLeaseResponse.getDefaultInstance(), load));
     }, nodes.executor);
   }

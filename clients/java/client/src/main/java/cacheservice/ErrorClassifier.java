@@ -34,7 +34,8 @@ public interface ErrorClassifier {
       return failed.metadata().containsKey("error_kind") ? ERROR_KIND_OTHER : ERROR_KIND_OUTAGE;
     }
     var state = error instanceof SQLException sql ? String.valueOf(sql.getSQLState()) : "";
-    if (error instanceof NoSuchElementException || state.startsWith("02")) return ERROR_KIND_ANSWER;
+    // P0002 is PostgreSQL's "no rows" in a function, and 42501 is "permission denied".
+    if (error instanceof NoSuchElementException || error instanceof SecurityException || state.matches("02...|P0002|42501")) return ERROR_KIND_ANSWER;
     boolean isOutage = error instanceof TimeoutException || error instanceof SocketTimeoutException
         || error instanceof HttpTimeoutException || error instanceof SocketException || error instanceof UnknownHostException
         || error instanceof SQLTimeoutException || error instanceof SQLTransientConnectionException

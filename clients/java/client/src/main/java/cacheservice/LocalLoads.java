@@ -17,7 +17,15 @@ final class LocalLoads {
     static final Outcome NONE = new Outcome(null, null, false);
   }
 
-  final Map<String, CompletableFuture<Outcome>> running = new ConcurrentHashMap<>();
+  /** Is complete when the load has ended or is overdue. */
+  static final class Load extends CompletableFuture<Outcome> {
+    /** The value of an overdue load, which its callers take unless they have another by then. */
+    final CompletableFuture<Outcome> late = new CompletableFuture<>();
+
+    void end(Outcome outcome) { if (!complete(outcome)) late.complete(outcome); }
+  }
+
+  final Map<String, Load> running = new ConcurrentHashMap<>();
   private final Set<CompletableFuture<Outcome>> holders = new HashSet<>();
   private final Map<CompletableFuture<Outcome>, CompletableFuture<Void>> queue = new LinkedHashMap<>();
   final int limit;

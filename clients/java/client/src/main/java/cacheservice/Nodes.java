@@ -54,9 +54,9 @@ final class Nodes {
       thread.setContextClassLoader(classLoader);
       return thread;
     };
-    executor = new ThreadPoolExecutor(0, Integer.MAX_VALUE, 60, SECONDS, new SynchronousQueue<>(), threads, (task, pool) -> task.run());
     timer = new ScheduledThreadPoolExecutor(1, threads, new ThreadPoolExecutor.DiscardPolicy());
     timer.setRemoveOnCancelPolicy(true);
+    executor = new Workers(threads, timer);
     Function<String, ManagedChannelBuilder<?>> builder = target -> {
       var channel = Grpc.newChannelBuilder(target, credentials);
       if (serverName != null) channel.overrideAuthority(serverName);
@@ -93,6 +93,9 @@ final class Nodes {
   static long timeLeft(Context context, long limit) {
     return context.getDeadline() == null ? limit : Math.min(limit, context.getDeadline().timeRemaining(NANOSECONDS));
   }
+
+  /** Has the values of {@code context}, but only a deadline of its own. */
+  Context.CancellableContext detached(Context context, long limit) { return context.fork().withDeadlineAfter(limit, NANOSECONDS, timer); }
 
   /** Returns a future that fails if the client is closed first. */
   <T> CompletableFuture<T> newFuture() {

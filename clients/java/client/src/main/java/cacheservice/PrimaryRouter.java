@@ -59,14 +59,14 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
 
   static ManagedChannel connect(Function<String, ManagedChannelBuilder<?>> builder, String address) {
     // No retry policy, which would repeat writes. Round robin reconnects at once when a node ends an old connection.
-    return builder.apply("dns:///" + address.replace("[", "%5B").replace("]", "%5D"))
+    return new Connections(() -> builder.apply("dns:///" + address.replace("[", "%5B").replace("]", "%5D"))
         .defaultServiceConfig(Map.of(
             "loadBalancingPolicy", "round_robin", "healthCheckConfig", Map.of("serviceName", "cacheservice.v1.CacheService")))
         .disableServiceConfigLookUp()
         .keepAliveTime(10, SECONDS)
         .keepAliveTimeout(5, SECONDS)
         .maxInboundMessageSize(32 << 20)
-        .build();
+        .build());
   }
 
   /** The latest topology with a majority; empty before the first. */

@@ -6,9 +6,11 @@ import static org.junit.jupiter.api.Assertions.*;
 import cacheservice.CacheServiceException.*;
 import io.grpc.Context;
 import java.io.IOException;
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.*;
 import java.util.concurrent.*;
+import java.util.concurrent.locks.LockSupport;
 import java.util.stream.Collectors;
 import java.util.stream.IntStream;
 import org.junit.jupiter.api.*;
@@ -146,6 +148,84 @@ class CacheClientTest {
       waiting.forEach(each -> assertEquals("shared", each.join()));
       assertTrue(queued.join().mustLoad());
     }
+  }
+
+  @Test void inAnOutageCallersTakeTheValueOfAnOverdueLoad() {
+    try (var lonely = CacheClient.builder("127.0.0.1:1").build()) {
+      var holder = lonely.claim(key, TEXT.lease(Duration.ofSeconds(2)));
+      while (lonely.isAvailable()) Thread.onSpinWait();
+      var waiting = List.of(lonely.claimAsync(key, TEXT.lease(Duration.ofHours(1))), lonely.claimAsync(key, TEXT.lease(Duration.ofHours(1))));
+      var next = CompletableFuture.anyOf(waiting.get(0), waiting.get(1)).join();
+      holder.fill("late");
+      assertEquals(List.of("late"), waiting.stream().map(CompletableFuture::join).filter(each -> each != next).map(Claim::value).toList());
+    }
+  }
+
+  @Test void moreWaitingCallersThanFitOnAConnectionBlockNoOtherCall() {
+    var holder = client.claim(key, TEXT);
+    var waiting = new ArrayList<CompletableFuture<String>>();
+    for (int i = 0; i < 2_100; i++) {
+      waiting.add(client.getOrLoadAsync(key, TEXT, () -> completedFuture("own")));
+      if (i % 20 == 0) client.get(key, TEXT.codec()); // The node would shed a part of one burst.
+    }
+    assertEquals("other", client.getOrLoad(key + ":other", TEXT, () -> "other"));
+    holder.fill("shared");
+    waiting.forEach(each -> assertEquals("shared", each.join()));
+  }
+
+  @Test void wakingThousandsOfCallersStartsFewThreads() {
+    try (var lonely = CacheClient.builder("127.0.0.1:1").build()) {
+      var holder = lonely.claim(key, TEXT.lease(Duration.ofHours(1)));
+      while (lonely.isAvailable()) Thread.onSpinWait();
+      var lock = new Object();
+      var waiting = IntStream.range(0, 3_000).mapToObj(i -> lonely.claimAsync(key, TEXT).thenRun(() -> {
+        synchronized (lock) { LockSupport.parkNanos(200_000); } // As a callback that writes to a log.
+      })).toList();
+      holder.fill("shared");
+      waiting.forEach(CompletableFuture::join);
+      assertTrue(lonely.nodes.executor.getLargestPoolSize() < 300, "threads: " + lonely.nodes.executor.getLargestPoolSize());
+    }
+  }
+
+  @Test void loadersThatBlockTheClientsThreadsStallNoCall() {
+    var all = new Phaser(100);
+    var loads = IntStream.range(0, 100).mapToObj(i -> client.getOrLoadAsync(key + i, TEXT, () -> {
+      all.arriveAndAwaitAdvance();
+      return completedFuture(client.getOrLoad(key + i + ":inner", TEXT, () -> "inner"));
+    })).toList();
+    loads.forEach(each -> assertEquals("inner", each.join()));
+  }
+
+  @Test void noOldValueReplacesADenial() {
+    var options = TEXT.ttl(Duration.ofMillis(1)).staleIfError(Duration.ofHours(1));
+    for (var error : List.of(new SQLException("permission denied", "42501"), new SQLException("no rows", "P0002"), new SecurityException())) {
+      client.set(key, "old", options);
+      while (client.lookup(key, TEXT.codec()).filter(each -> !each.isStale()).isPresent()) Thread.onSpinWait();
+      assertSame(error, assertThrows(Exception.class, () -> client.getOrLoad(key, options, () -> { throw error; })));
+    }
+  }
+
+  @Test void aTokenThatGrpcWouldLogIsTrimmedOrRefused() {
+    var builder = CacheClient.builder("127.0.0.1:1").tls(io.grpc.TlsChannelCredentials.create());
+    builder.token("secret\n").build().close();
+    assertFalse(assertThrows(InvalidArgument.class, builder.token("secret\nmore")::build).getMessage().contains("secret"));
+  }
+
+  @Test void aDatabaseThatIsSlowerThanItsCallersFillsTheCache() {
+    var timer = Executors.newSingleThreadScheduledExecutor();
+    for (var value : List.of("perhaps incomplete", "complete")) {
+      var caller = Context.current().withDeadlineAfter(9, TimeUnit.SECONDS, timer);
+      caller.run(() -> client.getOrLoad(key, TEXT, () -> {
+        caller.cancel(null);
+        assertEquals(!value.equals("complete"), Context.current().isCancelled());
+        return value;
+      }));
+    }
+    var caller = Context.current().withDeadlineAfter(9, TimeUnit.SECONDS, timer);
+    caller.run(() -> client.claim(key + ":own", TEXT).fill("loaded in the caller's context " + caller.cancel(null)));
+    timer.shutdownNow();
+    assertEquals("next", client.getOrLoad(key + ":own", TEXT, () -> "next"));
+    assertEquals("complete", client.getOrLoad(key, TEXT, () -> "a third load"));
   }
 
   @Test void inAnOutageALoadFromBeforeADeletionIsNotShared() {

@@ -69,6 +69,16 @@ final class CachedCall<Q, R> extends HeldCall<Q, R> {
     });
   }
 
+  /** Whether the handler has a context of its own, so that its response can be stored after the caller has left. */
+  private boolean isDetached() { return claim != null && claim.context().getDeadline() != context.getDeadline(); }
+
+  @Override boolean isHandlerCancelled() { return isDetached() ? claim.context().isCancelled() : super.isHandlerCancelled(); }
+
+  @Override public void onCancel() {
+    if (isDetached()) claim.context().addListener(ended -> super.onCancel(), task -> CompletableFuture.runAsync(context.wrap(task)));
+    else super.onCancel();
+  }
+
   @Override void handlerCancelled() {
     if (claim != null) claim.abandon();
   }

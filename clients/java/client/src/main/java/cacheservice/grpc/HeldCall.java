@@ -26,6 +26,7 @@ abstract class HeldCall<Q, R> extends ServerCall.Listener<Q> {
   private ServerCall.Listener<Q> handler = new ServerCall.Listener<>() {};
   private Q request;
   private int requests;
+  private boolean wasReady;
 
   HeldCall(ResponseCacheInterceptor owner, MethodPolicy policy, ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
     this.owner = owner;
@@ -43,6 +44,8 @@ abstract class HeldCall<Q, R> extends ServerCall.Listener<Q> {
 
   /** The caller has left, and an asynchronous handler may never end. */
   abstract void handlerCancelled();
+
+  boolean isHandlerCancelled() { return call.isCancelled(); }
 
   @Override public void onMessage(Q message) {
     if (++requests == 1) request = message;
@@ -62,7 +65,11 @@ abstract class HeldCall<Q, R> extends ServerCall.Listener<Q> {
   }
 
   @Override public void onComplete() { handler.onComplete(); }
-  @Override public void onReady() { guarded(handler::onReady); }
+
+  @Override public void onReady() {
+    wasReady = true;
+    guarded(handler::onReady);
+  }
 
   @Override public void onCancel() {
     try {
@@ -75,6 +82,7 @@ abstract class HeldCall<Q, R> extends ServerCall.Listener<Q> {
   void runHandler() {
     guarded(() -> {
       handler = next.startCall(new Recorder(), headers);
+      if (wasReady && !hasEnded.get()) handler.onReady();
       if (!hasEnded.get()) handler.onMessage(request); // A later interceptor may have refused the call.
       if (!hasEnded.get()) handler.onHalfClose();
     });
@@ -116,6 +124,7 @@ abstract class HeldCall<Q, R> extends ServerCall.Listener<Q> {
     Recorder() { super(call); }
 
     @Override public void request(int messages) {}
+    @Override public boolean isCancelled() { return isHandlerCancelled(); }
     @Override public void sendHeaders(Metadata headers) { responseHeaders = headers; }
 
     @Override public void sendMessage(R message) {

@@ -18,6 +18,7 @@ import conformance.Ask;
 import conformance.CatalogGrpc;
 import conformance.Named;
 import io.grpc.*;
+import io.grpc.stub.ServerCallStreamObserver;
 import io.grpc.stub.StreamObserver;
 import io.opentelemetry.sdk.OpenTelemetrySdk;
 import io.opentelemetry.sdk.metrics.SdkMeterProvider;
@@ -86,6 +87,70 @@ class ResponseCacheInterceptorTest {
       caching.invalidations.removeLater(List.of(new Invalidations.Name(key, false)));
     }
     assertNull(cache.get(key, ValueCodec.text()));
+  }
+
+  interface Calls {
+    void make(CatalogGrpc.CatalogFutureStub stub, Ask request) throws Exception;
+  }
+
+  void serve(BindableService service, ServerInterceptor earlier, Calls calls) throws Exception {
+    try (var caching = ResponseCacheInterceptor.builder(cache, Ask.getDescriptor().getFile()).build()) {
+      var server = io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder.forAddress(new java.net.InetSocketAddress("127.0.0.1", 0))
+          .addService(ServerInterceptors.interceptForward(service, earlier, caching)).build().start();
+      var channel = Grpc.newChannelBuilder("127.0.0.1:" + server.getPort(), InsecureChannelCredentials.create()).build();
+      try {
+        calls.make(CatalogGrpc.newFutureStub(channel), Ask.newBuilder().setId(UUID.randomUUID().toString()).build());
+      } finally {
+        channel.shutdownNow();
+        server.shutdownNow();
+      }
+    }
+  }
+
+  static void respond(StreamObserver<Answer> response, String text) {
+    response.onNext(Answer.newBuilder().setText(text).build());
+    response.onCompleted();
+  }
+
+  static ServerInterceptor afterCancellation(Runnable task) {
+    return new ServerInterceptor() {
+      @Override public <Q, R> ServerCall.Listener<Q> interceptCall(ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
+        return new ForwardingServerCallListener.SimpleForwardingServerCallListener<>(next.startCall(call, headers)) {
+          @Override public void onCancel() {
+            super.onCancel();
+            Context.current().addListener(context -> task.run(), Runnable::run);
+          }
+        };
+      }
+    };
+  }
+
+  @Test void aHandlerLearnsThatItsCallIsReady() throws Exception {
+    var service = new CatalogGrpc.CatalogImplBase() {
+      @Override public void get(Ask request, StreamObserver<Answer> response) {
+        ((ServerCallStreamObserver<Answer>) response).setOnReadyHandler(() -> respond(response, "Teapot"));
+      }
+    };
+    serve(service, afterCancellation(() -> {}), (stub, request) -> assertEquals("Teapot", stub.get(request).get().getText()));
+  }
+
+  @Test void handlersThatOutlastTheirCallersKeepTheirLeaseAndFillTheCache() throws Exception {
+    var handlers = new LinkedBlockingQueue<ServerCallStreamObserver<Answer>>();
+    var service = new CatalogGrpc.CatalogImplBase() {
+      @Override public void get(Ask request, StreamObserver<Answer> response) { handlers.add((ServerCallStreamObserver<Answer>) response); }
+    };
+    var cancelled = new Semaphore(0);
+    serve(service, afterCancellation(cancelled::release), (stub, request) -> {
+      for (var text : List.of("perhaps incomplete", "complete")) {
+        var call = stub.withDeadlineAfter(9, TimeUnit.SECONDS).get(request);
+        var handler = handlers.take();
+        call.cancel(true);
+        cancelled.acquire();
+        assertEquals(!text.equals("complete"), handler.isCancelled());
+        respond(handler, text);
+      }
+      assertEquals("complete", stub.get(request).get().getText());
+    });
   }
 
   /** docs/guides/grpc-services.md quotes this. */
