@@ -27,7 +27,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -68,9 +68,17 @@ to_bytes = TypeAdapter(ByteSize).validate_python
 class Served(NodeProcess):
     """A node that is pinned to its own cores, and whose memory use is monitored."""
 
-    def __init__(self, folder: Path, source: str, node_id: str, *flags: str, pod: Pod | None = None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        source: str,
+        node_id: str,
+        *flags: str,
+        pod: Pod | None = None,
+        prefix: Sequence[str] = (),
+    ) -> None:
         variables = pod.variables if pod else AS_IN_THE_IMAGE
-        super().__init__(folder, node_id, *flags, source=Path(source), variables=variables)
+        super().__init__(folder, node_id, *flags, source=Path(source), variables=variables, prefix=prefix)
         os.sched_setaffinity(self.process.pid, OF_NODES)
         self.largest = 0
         """The largest resident size sampled so far, in bytes."""
@@ -91,12 +99,15 @@ def serving(
     options: argparse.Namespace, count: int, *more_flags: str, pod: Pod | None = None
 ) -> Iterator[list[Served]]:
     nodes: list[Served] = []
-    with TemporaryDirectory() as folder:
+    with TemporaryDirectory() as folder, ExitStack() as containers:
         try:
             for number in range(count):
                 own = ("--data-dir", f"{folder}/{number}") if pod else ("--max-memory", options.max_memory)
-                flags = (*own, "--seeds", nodes[0].address if nodes else "")
-                nodes.append(Served(Path(folder), options.source, f"n{number}", *flags, *more_flags, pod=pod))
+                flags = (*own, "--seeds", nodes[0].address if nodes else "", *more_flags)
+                prefix = containers.enter_context(pod.container()) if pod else ()
+                nodes.append(
+                    Served(Path(folder), options.source, f"n{number}", *flags, pod=pod, prefix=prefix)
+                )
                 nodes[-1].wait_ready()
             yield nodes
         finally:

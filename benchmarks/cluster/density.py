@@ -3,7 +3,8 @@
     python -m benchmarks density [OTHER/build/compiled] [--sides this other valkey] [--rows 100 2000 json]
         [--roll this] [--set memory=512Mi] [--set-other maxMemory=128Mi]
 
-Three nodes with TLS get the production values of their build's chart, and are written to until all evict.
+Three nodes with TLS get the production values of their build's chart, each in a control group with the pod's
+limit, and are written to until all evict.
 Their session and job databases stay empty. A sample of the written keys then tells how many can be read.
 The sides in `--roll` are restarted one node after the other, and counted again.
 
@@ -90,7 +91,8 @@ class Pods(OurMover):
         at = command.index("--max-memory")
         command[at : at + 2] = ["--compression", "dictionary" if self.values.is_json else "off"]
         variables = self.pod.variables | {"PYTHONHASHSEED": str(len(self.pids) + 1)}
-        self.add(number, self.spawn(["env", *map("=".join, variables.items()), *command]))
+        container = self.enter_context(self.pod.container())
+        self.add(number, self.spawn([*container, "env", *map("=".join, variables.items()), *command]))
 
     def store_all(self, numbers: range) -> None:
         """A write that times out on a busy machine only makes room for a later one."""

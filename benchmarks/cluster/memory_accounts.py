@@ -105,7 +105,8 @@ class Site(ExitStack):
         options = {"tls": self.tls("node"), "source": self.source, "variables": variables}
         for number in range(nodes):
             seeds = ("--seeds", self.nodes[0].address if number else "")
-            node = NodeProcess(self.folder, f"n{number}", *flags.split(), *seeds, **options)
+            prefix = self.enter_context(self._pod.container()) if self._pod else ()
+            node = NodeProcess(self.folder, f"n{number}", *flags.split(), *seeds, prefix=prefix, **options)
             self.callback(node.kill)
             self.nodes.append(node)
             node.wait_ready()
@@ -223,7 +224,9 @@ def all_connections(value_bytes: int, site: Site) -> Row:
     allow_files(15_000)
     site.start_full_pod(value_bytes)
     [node], connections = site.nodes, []
-    before, size, began = node.stats().entries, peak_bytes(node.process.pid), time.monotonic()
+    full, size, began = node.stats(), peak_bytes(node.process.pid), time.monotonic()
+    before, loan = full.entries, full.max_bytes - sum(part.max_bytes for part in full.parts)
+    least = 0.79 * (1 - loan / full.bytes)  # The loan includes the connections' reserve.
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(connect, range(8)))
     figures = {"admitted": f"{len(connections):,} in {time.monotonic() - began:.0f} s"}
@@ -235,7 +238,7 @@ def all_connections(value_bytes: int, site: Site) -> Row:
     fill_up(site.cache, site.nodes, value_bytes)
     after = node.stats().entries / before
     figures |= {"entries kept": f"{kept:.0%}", "entries afterwards": f"{after:.0%}"}
-    return site.judge(figures | {"size before, MiB": f"{size / MiB:,.0f}"}, kept >= 0.79 and after >= 0.95)
+    return site.judge(figures | {"size before, MiB": f"{size / MiB:,.0f}"}, kept >= least and after >= 0.95)
 
 
 def shares_return(site: Site) -> Row:

@@ -3,23 +3,41 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.harness.servers import AS_IN_THE_IMAGE
+from benchmarks.harness.unavailable import BenchmarkImpossible
+from cacheservice.testing.memory_group import MemoryGroup
 
 _SETTINGS = "MEMORY_LIMIT MAX_MEMORY NAMESPACES POLICY REDIS_SCRIPTS DRAIN_SECONDS WARMUP_TIMEOUT_SECONDS"
 """Those that do not depend on Kubernetes."""
+_numbers = count()
 
 
 class Pod(NamedTuple):
     limit: int
     """In bytes."""
     variables: dict[str, str]
+
+    @contextmanager
+    def container(self) -> Iterator[tuple[str, ...]]:
+        """Yields the prefix that runs a command in a control group of its own, which has the pod's limit."""
+        try:
+            group = MemoryGroup(f"cs{os.getpid()}p{next(_numbers)}", self.limit)
+        except OSError as problem:
+            raise BenchmarkImpossible(f"needs control groups that limit memory: {problem}") from None
+        try:
+            yield "sh", "-ec", 'echo $$ > "$0"; exec "$@"', str(group.processes)
+        finally:
+            group.close()
 
 
 def production_pod(build: Path, values: str = "") -> Pod:

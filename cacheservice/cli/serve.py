@@ -9,7 +9,6 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path, PurePosixPath
 from typing import Annotated, Any, Literal, get_args, get_origin
 
 import typer
@@ -33,6 +32,7 @@ from cacheservice.server.config import (
     default_of,
     description_of,
 )
+from cacheservice.server.process.control_group import container_limit
 from cacheservice.server.process.memory import configure_allocator
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.server.running import serve as serve_node
@@ -41,9 +41,6 @@ from cacheservice.util.address import join_address, split_address
 from cacheservice.util.setting_names import ENV_PREFIX, flag_of
 
 _log = logging.getLogger(__name__)
-
-_UNLIMITED = 1 << 60
-"""Memory limits of at least this size mean "unlimited": cgroup v1 reports nearly 2^63 if no limit is set."""
 
 _STOP_SLACK_SECONDS = 28.0
 """Time in addition to drain_seconds that a node may take for its final snapshot, and to finish its requests.
@@ -58,36 +55,41 @@ def serve(**flags: str | None) -> None:
     Each flag, such as --max-memory, can also be an environment variable (CACHESERVICE_MAX_MEMORY) or a line
     in the --config file (max_memory). A SIZE is written as 512MiB or 2Gi, a DURATION as 30 (seconds) or 5m.
     """
-    settings, warnings = _load_settings(flags)
+    settings, lends, warnings = _load_settings(flags)
     configure_allocator()
     configure_logging(settings)
     for warning in warnings:
         _log.warning("%s", warning)
     if settings.workers > 1:
-        raise typer.Exit(asyncio.run(run_workers(settings)))
+        raise typer.Exit(asyncio.run(run_workers(settings, lends=lends)))
     try:
-        run_node(settings)
+        run_node(settings, lends=lends)
     except (OSError, NodeIdTaken) as error:
         fail(str(error))
 
 
-def _load_settings(flags: Mapping[str, str | None]) -> tuple[Settings, list[str]]:
-    """Returns the settings and warnings about them. Exits with code 2 if some cannot be used."""
+def _load_settings(flags: Mapping[str, str | None]) -> tuple[Settings, bool, list[str]]:
+    """Returns the settings, whether entries may exceed their max_memory, and warnings.
+
+    Exits with code 2 if some settings cannot be used.
+    """
     try:
         settings = load_settings({name: value for name, value in flags.items() if value is not None})
+        lends = "max_memory" not in settings.model_fields_set
         settings, warning = resolve_max_memory(settings, container_limit(), machine_memory())
     except (InvalidSettings, OSError, MemoryTooSmall) as error:
         fail(str(error).replace("\n", "\nerror: "), code=2)
     if settings.redis_scripts and lupa_folder() is None:
         fail(MISSING_LUA, code=2)
     ignored = [f"{name} is not a setting, and has no effect" for name in unknown_variables(os.environ)]
-    return settings, [*ignored, warning] if warning else ignored
+    return settings, lends, [*ignored, warning] if warning else ignored
 
 
 def run_node(
     settings: Settings,
     siblings: Sequence[str] = (),
     *,
+    lends: bool = False,
     on_start: Callable[[], None] = lambda: None,
     parent_started_us: int = 0,
     exit_code: Callable[[Exception], int] = lambda _: 1,
@@ -100,7 +102,7 @@ def run_node(
     configure_logging(settings)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         try:
-            runner.run(serve_node(settings, siblings, on_start, parent_started_us))
+            runner.run(serve_node(settings, siblings, on_start, parent_started_us, lends=lends))
         except Exception as error:
             start_exit_watchdog(exit_code(error), error)
             raise
@@ -147,19 +149,6 @@ serve.__signature__ = _flags()  # type: ignore[attr-defined]
 
 class MemoryTooSmall(ValueError):
     """The settings need more memory than the container or the machine has."""
-
-
-def container_limit(root: Path = Path("/")) -> int | None:
-    """The lowest memory limit of the process's control groups, in bytes; None if there is none.
-
-    Reads versions 1 and 2 of control groups, below `root`.
-    """
-    try:
-        groups = (root / "proc/self/cgroup").read_text().splitlines()
-    except OSError:
-        return None
-    found = [limit for group in groups for limit in _cgroup_limits(root, group)]
-    return min((limit for limit in found if limit < _UNLIMITED), default=None)
 
 
 def machine_memory() -> int:
@@ -220,31 +209,6 @@ def _mib(size: int) -> str:
     return f"{-(-size // MiB):,} MiB"
 
 
-def _cgroup_limits(root: Path, group: str) -> list[int]:
-    """Returns the memory limits of a cgroup and its ancestors. `group` is a line of /proc/self/cgroup."""
-    _, controllers, path = group.split(":", 2)
-    if not controllers:
-        folder, name = root / "sys/fs/cgroup", "memory.max"
-    elif "memory" in controllers.split(","):
-        folder, name = root / "sys/fs/cgroup/memory", "memory.limit_in_bytes"
-    else:
-        return []
-    whole = PurePosixPath(path)
-    return [
-        limit
-        for one in (whole, *whole.parents)
-        if (limit := _read_limit(folder / one.relative_to("/") / name)) is not None
-    ]
-
-
-def _read_limit(file: Path) -> int | None:
-    """Reads a cgroup's memory limit in bytes; None if the file is missing or says "max"."""
-    try:
-        return int(file.read_text())
-    except (OSError, ValueError):
-        return None
-
-
 class WorkerConfig(BaseModel):
     """Configuration that the parent process sends to a worker, as one line of JSON on stdin."""
 
@@ -253,6 +217,8 @@ class WorkerConfig(BaseModel):
     """Addresses of all workers of this parent."""
     parent_started_us: int
     """Start time of the parent process, in microseconds since 1970."""
+    lends: bool = False
+    """Whether entries may exceed max_memory, because it was not set by hand."""
 
 
 def settings_of_workers(settings: Settings) -> list[Settings]:
@@ -260,7 +226,7 @@ def settings_of_workers(settings: Settings) -> list[Settings]:
     return [_worker_settings(settings, number) for number in range(settings.workers)]
 
 
-def programs(settings: Settings) -> list[Program]:
+def programs(settings: Settings, *, lends: bool = False) -> list[Program]:
     """Returns the workers as programs for the supervisor.
 
     They get all settings from the parent, so that a restarted worker has the same ones as the others, even if
@@ -276,7 +242,7 @@ def programs(settings: Settings) -> list[Program]:
             (sys.executable, "-m", "cacheservice.cli.worker", worker.node_id, worker.listen),
             {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)},
             # Unset settings must stay unset, because some may only be given together with others.
-            WorkerConfig(settings=worker, siblings=siblings, parent_started_us=started_us)
+            WorkerConfig(settings=worker, siblings=siblings, parent_started_us=started_us, lends=lends)
             .model_dump_json(exclude_unset=True)
             .encode()
             + b"\n",
@@ -285,9 +251,9 @@ def programs(settings: Settings) -> list[Program]:
     ]
 
 
-async def run_workers(settings: Settings) -> int:
+async def run_workers(settings: Settings, *, lends: bool) -> int:
     """Runs the workers until SIGTERM or SIGINT. Returns the exit code."""
-    supervisor = Supervisor(programs(settings), settings.drain_seconds + _STOP_SLACK_SECONDS)
+    supervisor = Supervisor(programs(settings, lends=lends), settings.drain_seconds + _STOP_SLACK_SECONDS)
     on_stop_signal(supervisor.stop)
     code = await supervisor.run()
     ignore_stop_signals()

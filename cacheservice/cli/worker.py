@@ -40,6 +40,7 @@ def main() -> None:
         run_node(
             config.settings,
             config.siblings,
+            lends=config.lends,
             on_start=_notify_parent,
             parent_started_us=config.parent_started_us,
             exit_code=_exit_code,

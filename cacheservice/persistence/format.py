@@ -48,6 +48,8 @@ FIRST_LINE: Final = MAGIC + b"%d\n" % FORMAT
 COMPRESSION_LEVEL: Final = 1
 STEP_BYTES: Final = 64 * 1024
 """Bytes to compress before yielding the CPU: one zstandard block, about 0.3 ms of work."""
+SYNC_BYTES: Final = 16 << 20
+"""Bytes after which an unfinished snapshot is synced. Until then, its pages take memory from the entries."""
 JOURNAL_STEP_BYTES: Final = 512 * 1024
 """Bytes that the journal compresses or writes at a time. After each step, its thread waits for the GIL."""
 
@@ -144,6 +146,7 @@ class SnapshotWriter:
         self.path = path
         self.size = 0
         """Number of bytes written so far."""
+        self._synced = 0
         self._file = create_private(path)
         self._compressor = ZstdCompressor(level=COMPRESSION_LEVEL)
         self._blocks: list[tuple[tuple[int, int], BlockInfo]] = []
@@ -170,6 +173,9 @@ class SnapshotWriter:
             )
         )
         self._write(written)
+        if self.size - self._synced >= SYNC_BYTES:
+            os.fsync(self._file.fileno())
+            self._synced = self.size
 
     def finish(
         self,

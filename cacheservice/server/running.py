@@ -28,8 +28,13 @@ async def serve(
     siblings: Sequence[str] = (),
     on_start: Callable[[], None] = lambda: None,
     parent_started_us: int = 0,
+    *,
+    lends: bool = False,
 ) -> None:
-    """Runs a node until SIGTERM or SIGINT. Calls `on_start` once its address is bound."""
+    """Runs a node until SIGTERM or SIGINT. Calls `on_start` once its address is bound.
+
+    With `lends`, evictable entries get what is unused of memory_limit, even beyond max_memory.
+    """
     sys.setswitchinterval(SWITCH_SECONDS)
     stopped = asyncio.Event()
     on_stop_signal(stopped.set)
@@ -49,7 +54,7 @@ async def serve(
             if _tls(settings) == "required"
             else "Authentication is off: anyone who can connect",
         )
-    server.limit_process_memory()
+    server.limit_process_memory(lends=lends)
     stop_requested = asyncio.create_task(stopped.wait())
     joining = asyncio.create_task(_get_ready(server))
     await asyncio.wait((stop_requested, joining, server.name_taken), return_when=asyncio.FIRST_COMPLETED)

@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
+
 from pydantic import ByteSize
 
 from cacheservice.server.config import MIN_BUFFER_BYTES, MiB, Settings
-from cacheservice.server.process.memory import SLACK_BYTES
+from cacheservice.server.process.control_group import ControlGroup
+from cacheservice.server.process.memory import SLACK_BYTES, PodMemory, resident_bytes
 
 ENTRIES_FACTOR = 1.15
 """Upper bound of the resident memory for entries, as a multiple of max_memory."""
 LUA_BYTES = 96 * MiB
 """Memory of the process that runs a worker's Lua scripts; see resp/lua/worker.py."""
+_IDLE_LUA_BYTES = 6 * MiB
+"""The part of it that the process has from its start, and that is therefore measured."""
 KERNEL_FACTOR = 1.1
 """A container's memory use as a multiple of its process's: kernel socket buffers are charged to it, too."""
 USUAL_CONNECTIONS = 1_000
 CONNECTIONS_PART = 40
 """Memory is set aside for so many connections, or one part in so many of memory_limit if that is more."""
+MARGIN_PART = 32
+MIN_MARGIN_BYTES = 48 * MiB
+"""One part in so many of a pod, and at least these bytes, are never lent: they are for the kernel and for
+other processes. So neither a snapshot nor `cacheservice status` in the pod evicts entries."""
 _DEFAULT_BUFFERS = 1 / 8
 
 
@@ -45,6 +55,38 @@ def connection_reserve(worker: Settings) -> int:
     # A max_memory that leaves nothing must not lock the clients out. This is less than the kernel's margin.
     least = min(usual, worker.memory_limit // 16)
     return max(least, left)
+
+
+def pod_memory(worker: Settings, group: ControlGroup | None, workers: int, *, has_journal: bool) -> PodMemory:
+    """Returns what one of a pod's `workers` may lend to its entries. It must have a memory_limit.
+
+    Reserves stay for what can grow faster than evictions return memory. What else the pod holds is measured
+    in the control `group`. If that does not tell, the kernel is assumed to use all of KERNEL_FACTOR.
+    """
+    limit = int(worker.memory_limit or 0)
+    reserve = worker.buffer_bytes + (LUA_BYTES - _IDLE_LUA_BYTES if worker.redis_scripts else 0)
+    if worker.transport == "grpcio":
+        reserve += worker.all_connections_bytes
+    margin = max(limit // MARGIN_PART, MIN_MARGIN_BYTES // workers)
+
+    def process_limit() -> int:
+        # A group with a higher limit may also hold programs that memory_limit does not cover.
+        used = group.used_bytes() if group is not None and group.limit // workers <= limit else None
+        others = limit - int(limit / KERNEL_FACTOR) if used is None else used // workers - resident_bytes()
+        return limit - reserve - max(margin, others)
+
+    return PodMemory(process_limit, _snapshot_room(worker, workers, has_journal=has_journal))
+
+
+def _snapshot_room(worker: Settings, workers: int, *, has_journal: bool) -> int:
+    """Returns the bytes of entries of which a worker's part of the volume holds two snapshots.
+
+    A journal grows up to max_memory beside them. The chart's check of persistence.size has the same sum.
+    """
+    if worker.data_dir is None:
+        return sys.maxsize
+    volume = shutil.disk_usage(worker.data_dir).total // workers
+    return int((volume - (worker.max_memory if has_journal else 0)) * worker.snapshot_share / 2)
 
 
 def _usual_connections_bytes(settings: Settings) -> int:

@@ -26,6 +26,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from cacheservice.testing import NodeProcess, wait_until
+from cacheservice.testing.memory_group import MemoryGroup
 from tests.e2e.deploy.rendering import (
     Object,
     built_no_trim,
@@ -36,7 +37,7 @@ from tests.e2e.deploy.rendering import (
     variables,
 )
 from tests.e2e.dns import Dns
-from tests.e2e.memory_group import MemoryGroup, require_memory_groups
+from tests.e2e.memory_group import require_memory_groups
 from tests.e2e.network import OBSERVER, NetworkOfHosts, require_privileges
 
 HASTE = 10

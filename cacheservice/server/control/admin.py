@@ -98,7 +98,7 @@ class AdminServicer:
             uptime_seconds=(self._clock.now_ms() - self._started) / 1_000,
             entries=sum(map(len, stores)),
             bytes=sum(store.bytes for store in stores),
-            max_bytes=sum(store.max_bytes for store in stores),
+            max_bytes=sum(store.max_bytes for store in stores) + self._node.shard.memory.loan,
             policy=parts[""].policy if parts[""].evicts else "noeviction",
             hits=sum(store.stats.hits for store in stores),
             misses=sum(store.stats.misses for store in stores),

@@ -1,7 +1,7 @@
 """Keeps the resident memory of the whole process within its limit, including fragmentation.
 
 Memory has four separate budgets: max_memory, which the `MemoryAccount` divides, requests and responses in
-flight, connections, and the program (SLACK_BYTES). Only connections borrow, and only from evictable entries.
+flight, connections, and the program (SLACK_BYTES). Evictable entries get what the measured process leaves.
 """
 
 from __future__ import annotations
@@ -18,11 +18,14 @@ from contextlib import suppress
 from functools import cache
 from itertools import chain, islice
 from pathlib import Path
+from typing import NamedTuple
 
+from cacheservice.clock import Clock
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.server import MemoryBudget, refusing_budget
 from cacheservice.store.account import MemoryAccount
+from cacheservice.store.bounds import HEADROOM
 from cacheservice.v1.admin_pb2 import Problem
 
 _log = logging.getLogger(__name__)
@@ -35,13 +38,15 @@ MAX_GROWTH = 1.11
 """Levels of the resident memory without the other budgets, as multiples of max_memory; see `MemoryLimiter`.
 The documented limit is 1.15, which leaves room for what is written during a TRIM_PAUSE."""
 GAIN = 3
-"""Bytes that are withheld from the entries for each byte by which the process exceeds WITHHOLD_ABOVE."""
+"""Bytes that entries give up for each byte by which the process is above WITHHOLD_ABOVE, or get if below."""
 TRIAL = 0.25
 """Fraction of max_memory that entries give up above MAX_GROWTH before the process has to shrink in return."""
 CHECK_PAUSE = 0.01
 TRIM_PAUSE = 0.04
 COMPACTION_PAUSE = 0.1
 """Fractions of max_memory that must be written between two checks, calls of malloc_trim, and compactions."""
+REVIEW_MS = 1_000
+"""Interval at which a loan is reviewed while nothing is written: other processes and the kernel can grow."""
 URGENT_SEGMENTS = 64
 """Segments that a step of compaction takes above MAX_GROWTH, in about 20 ms. Otherwise it takes one."""
 YOUNG_OBJECTS = 5_000
@@ -189,14 +194,24 @@ class NodeBuffers:
         return sum(budget.total + budget.call_bytes for budget in (self.of_clients, self.of_peers))
 
 
-class MemoryLimiter:
-    """Keeps fragmentation, which no budget counts, from taking the process beyond its memory limit.
+class PodMemory(NamedTuple):
+    """The bounds of a loan to the entries, in bytes."""
 
-    The allocator cannot always reuse the holes that evicted entries leave, especially after the typical size
-    of values has changed. As the process grows, the limiter first returns free pages and compacts the store.
-    Above WITHHOLD_ABOVE, it also withholds memory from the entries, in proportion to the excess: evictions
-    may leave only more holes, so repeating them until the process shrinks would empty the store. Only above
-    MAX_GROWTH does it withhold more and more, and beyond a TRIAL only as far as the process shrinks.
+    process_limit: Callable[[], int]
+    """Measures how large the process may be, without messages in flight."""
+    max_entry_bytes: int
+    """What the node's volume can snapshot."""
+
+
+class MemoryLimiter:
+    """Gives evictable entries the memory that the measured process leaves.
+
+    The process has a target size: WITHHOLD_ABOVE times max_memory and the other budgets, or what its pod
+    leaves if that is more (see `lend`). The entries get max_memory, and GAIN times the distance to that
+    target, in either direction. The limit follows the distance, and does not add it up: evictions may leave
+    only holes, so repeating them until the process shrinks would empty the store. For the same reason, the
+    limiter first returns free pages and compacts the store. Only above MAX_GROWTH does it withhold more and
+    more, and beyond a TRIAL only as far as the process shrinks.
     """
 
     def __init__(
@@ -214,6 +229,22 @@ class MemoryLimiter:
         """The bytes of messages at the last check."""
         self._logged_quarter = 0
         self._compaction: Iterator[None] | None = None
+        self._pod: tuple[PodMemory, Clock] | None = None
+        self._review_at = 0
+        self._room = self._max_loan = 0
+        """Bytes by which the pod raises the target, and the most that entries may have beyond max_memory."""
+        self._recalled = 0
+        """Total of all bytes that entries have had to give back of their loan."""
+
+    def lend(self, pod: PodMemory, clock: Clock, resident: Callable[[], int]) -> None:
+        """Lets the entries exceed max_memory, at once: a restore or a handoff needs the room from its start.
+
+        From now on, `check` must be called about every REVIEW_MS even if nothing is written.
+        """
+        if resident() and any(part.evicts for part in self._account.parts):
+            self._pod = pod, clock
+            self._measure(resident)
+            self._review_loan()
 
     def check(self, resident: Callable[[], int], in_flight: int = 0) -> bool:
         """Measures the process and reacts, if enough was written since the last time; returns whether it was.
@@ -221,27 +252,33 @@ class MemoryLimiter:
         `resident` returns the memory of the process in bytes, without the `in_flight` bytes of messages.
         """
         account = self._account
-        written = (account.charged + sum(part.stats.written for part in account.parts)) / account.max_bytes
+        repaid = max(0, self._recalled - self._doomed_bytes())  # Such evictions need a trim, too.
+        changed = account.charged + repaid + sum(part.stats.written for part in account.parts)
+        written = changed / account.max_bytes
         if written - self._checked < CHECK_PAUSE:
+            if self._pod is not None and self._pod[1].now_ms() >= self._review_at:
+                self._measure(resident)
+                return self._review_loan()
             if self._in_flight - in_flight > TRIM_PAUSE * account.max_bytes:
                 # A large write was checked before its request was freed, and the next check may be far off.
                 self._in_flight = 0
                 self._measure(resident)
-                if self._level > COMPACT_ABOVE:
+                if self._has_holes():
                     return_free_memory()
                     self._measure(resident)
             return False
         self._checked, self._in_flight = written, in_flight
         self._measure(resident)
-        if self._level > COMPACT_ABOVE:
+        if self._has_holes():
             if written - self._trimmed < TRIM_PAUSE:
+                self._review_loan()
                 return True  # Recent evictions lower the resident memory only at the next trim.
             self._trimmed = written
             return_free_memory()
             self._connections.measure()
             self._measure(resident)
         is_due = self._compaction is None and written - self._compacted > COMPACTION_PAUSE
-        if self._level > COMPACT_ABOVE and is_due:
+        if self._has_holes() and is_due:
             self._compacted = written
             self._compaction = chain.from_iterable(part.compact() for part in account.parts)
         self._withhold()
@@ -249,20 +286,67 @@ class MemoryLimiter:
 
     def _measure(self, resident: Callable[[], int]) -> None:
         """Sets `_level` to the resident memory over max_memory, without other budgets and due evictions."""
-        doomed = sum(max(0, part.bytes - part.limit) for part in self._account.parts if part.evicts)
-        self._level = (resident() - self._slack - self._connections.bytes - doomed) / self._account.max_bytes
+        account, others = self._account, self._slack + self._connections.bytes
+        if self._pod is not None:
+            pod, clock = self._pod
+            self._review_at = clock.now_ms() + REVIEW_MS
+            limit = pod.process_limit()
+            self._room = max(0, limit - others - int(WITHHOLD_ABOVE * account.max_bytes))
+            # Entries that are swapped out, or not written yet, must not make room for more than could fit.
+            self._max_loan = max(0, min(limit - self._slack, pod.max_entry_bytes) - self._fillable_bytes())
+        self._level = (resident() - others - self._room - self._doomed_bytes()) / account.max_bytes
+
+    def _doomed_bytes(self) -> int:
+        return sum(max(0, part.bytes - part.limit) for part in self._account.parts if part.evicts)
+
+    def _fillable_bytes(self) -> int:
+        """Returns max_memory without the HEADROOM that is free, which the account gives to no entries."""
+        kept = [part for part in self._account.parts if not part.evicts]
+        free = sum(max(0, min(part.max_bytes - part.bytes, int(HEADROOM * part.max_bytes))) for part in kept)
+        return self._account.max_bytes - free
+
+    def _has_holes(self) -> bool:
+        """Whether the process is near its target, or so much larger than its entries that it costs them."""
+        account, level = self._account, self._level
+        if self._room:
+            unused = self._room - account.loan + account.max_bytes - self._fillable_bytes()
+            level += max(0, unused) / account.max_bytes
+        return level > COMPACT_ABOVE
+
+    def _proportional(self) -> float:
+        """Returns the fraction of max_memory that entries give up at this level; negative for a loan."""
+        wanted = GAIN * (min(self._level, MAX_GROWTH) - WITHHOLD_ABOVE)
+        return max(wanted, -self._max_loan / self._account.max_bytes)
+
+    def _review_loan(self) -> bool:
+        """Adjusts the loan, but withholds nothing beyond it. Returns whether more is to be recalled."""
+        if self._withheld <= 0:
+            self._set_withheld(min(0.0, self._proportional()))
+        return self._pod is not None and not self._review_at
+
+    def _set_withheld(self, fraction: float) -> None:
+        """Below the target, a loan is recalled in steps, so that due evictions get no write refused."""
+        account, loan = self._account, self._account.loan
+        if self._withheld > 0 or self._doomed_bytes():
+            fraction = max(fraction, self._withheld - CHECK_PAUSE)  # The level may only seem to have fallen.
+        if loan and self._level <= WITHHOLD_ABOVE:
+            step = (account.next_loan() - loan) / account.max_bytes
+            if step < fraction:
+                fraction, self._review_at = step, 0
+        self._withheld = fraction
+        account.withhold(int(fraction * account.max_bytes))
+        self._recalled += max(0, loan - account.loan)
 
     def _withhold(self) -> None:
-        wanted = GAIN * max(0, min(self._level, MAX_GROWTH) - WITHHOLD_ABOVE)
+        wanted = self._proportional()
         if self._level > MAX_GROWTH:
             needed = max(wanted, self._withheld) + self._level - MAX_GROWTH
             wanted = min(needed, self._worth_withholding())
             self._has_stopped = wanted <= self._withheld
         else:
             self._peak, self._has_stopped = 0.0, False
-        self._withheld = max(wanted, self._withheld - CHECK_PAUSE)
-        self._account.withhold(int(self._withheld * self._account.max_bytes))
-        quarter = int(self._withheld * 4)
+        self._set_withheld(wanted)
+        quarter = int(max(0.0, self._withheld) * 4)
         if quarter > self._logged_quarter and any(part.evicts for part in self._account.parts):
             _log.warning(
                 "the process is near its memory limit; entries give up %.0f %% of max_memory for now",
@@ -275,7 +359,8 @@ class MemoryLimiter:
         total = self._account.max_bytes
         parts = [part for part in self._account.parts if part.evicts]
         if not self._peak:
-            self._unused = self._withheld + sum(max(0, part.limit - part.bytes) for part in parts) / total
+            free = sum(max(0, part.limit - part.bytes) for part in parts)
+            self._unused = max(0.0, self._withheld + free / total)
         self._peak = max(self._peak, self._level)
         evictable = self._account.evictable_bytes() / total
         if self._level - MAX_GROWTH > evictable:
@@ -285,7 +370,7 @@ class MemoryLimiter:
     def warnings(self, node_id: str, resident: int, in_flight: int) -> list[Problem]:
         """Says what holds the memory of the process, if that is too large and evictions do not help."""
         account, connections = self._account, self._connections
-        allowed = MAX_GROWTH * account.max_bytes + self._slack + connections.bytes + in_flight
+        allowed = MAX_GROWTH * account.max_bytes + self._slack + self._room + connections.bytes + in_flight
         if not self._has_stopped or resident <= allowed:
             return []
         holders = {

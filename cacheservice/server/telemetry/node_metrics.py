@@ -274,6 +274,12 @@ class NodeMetrics:
             each(lambda part: part.limit),
         )
         series.gauge(
+            "cacheservice.store.loan",
+            "By",
+            "Unused memory of the pod that evictable entries may use beyond max_memory.",
+            self._node.shard.memory.loan,
+        )
+        series.gauge(
             "cacheservice.store.write_limit",
             "By",
             "Memory from which a namespace that never evicts refuses writes.",

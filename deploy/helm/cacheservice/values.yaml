@@ -7,11 +7,12 @@ enabled: true
 # With volumes and journal=write or strict namespaces, a new release needs 3 or more, or settings.initial_pods.
 replicas: null
 
-# The memory of one pod, such as 512Mi or 4Gi: its request and its limit. The node divides it among entries, buffers and
-# connections (docs/operations/memory.md). The handoff timeouts are derived from it.
+# The memory of one pod, such as 512Mi or 4Gi: its request and its limit. Evictable entries get what the process leaves
+# of it: with the production values about 75 % of 2304Mi, or 42 % of 512Mi (docs/operations/memory.md). The handoff
+# timeouts are derived from it.
 memory: 1664Mi
 
-# Instead of `memory`: the memory for entries alone. The pod then gets enough for these and for all of max_connections.
+# Instead of `memory`: a fixed limit for entries alone. The pod then gets enough for these and for all of max_connections.
 maxMemory: null
 
 # As in a container. A memory limit here, in Mi or Gi, replaces `memory`, and so does a higher request.
@@ -53,8 +54,9 @@ settings:
 # (docs/operations/persistence.md, which also says how to turn this on for a release that exists).
 persistence:
   enabled: false
-  # About 2.5 times `memory`: two snapshots, the next one, and a share of the volume that stays free. Like the class, it
-  # counts when the volumes are created; an upgrade that changes it is refused.
+  # 2.5 times `memory`, or 3 times with a journal, lets entries have all unused memory: a node holds no more than its
+  # volume can snapshot twice, with a share that stays free. Like the class, the size counts when the volumes are
+  # created; an upgrade that changes it is refused.
   size: 4Gi
   # Refuses a size below 2.5 times max_memory, or 3.5 times with a journal. Turn it off if you have expanded the volume
   # claims of an existing release, whose `size` cannot change.

@@ -14,18 +14,19 @@ from pydantic import ByteSize
 
 from cacheservice.cli.serve import (
     MemoryTooSmall,
-    container_limit,
     resolve_max_memory,
 )
 from cacheservice.cli.settings import unknown_variables
 from cacheservice.resp.lua.worker import MAX_PROCESS_BYTES
 from cacheservice.server.config import MiB, Settings
+from cacheservice.server.process.control_group import container_limit
 from cacheservice.server.sizing import (
     KERNEL_FACTOR,
     connection_reserve,
     max_memory_for_limit,
     process_bytes,
 )
+from cacheservice.testing import NodeProcess
 
 GiB = 1024 * MiB
 GROUPS = Path("/sys/fs/cgroup")
@@ -218,3 +219,19 @@ def test_a_node_in_a_real_container_sees_its_limit(container: Path) -> None:
         2,
         "error: max_memory (1,024 MiB) must be less than the container's memory limit, which is 1,024 MiB\n",
     )
+
+
+@pytest.mark.parametrize(("flags", "lends"), [((), True), (("--max-memory", "200MiB"), False)])
+def test_a_node_in_a_real_container_lends_unless_max_memory_is_set(
+    container: Path, tmp_path: Path, flags: tuple[str, ...], lends: bool
+) -> None:
+    prefix = ("sh", "-c", f'echo $$ > {container}/cgroup.procs && exec "$@"', "sh")
+    node = NodeProcess(tmp_path, "n1", *flags, prefix=prefix)
+    try:
+        node.wait_ready()
+        stats = node.stats()
+    finally:
+        node.kill()
+    [part] = stats.parts
+    assert (part.limit_bytes > part.max_bytes + 100 * MiB) is lends
+    assert (stats.max_bytes > part.max_bytes) is lends

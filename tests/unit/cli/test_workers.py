@@ -51,13 +51,14 @@ def test_workers_get_all_settings_from_their_parent(monkeypatch: pytest.MonkeyPa
     file.write_text('seeds = "a:1,b:2"\n[namespaces.user]\nshare = 0.5\npolicy = "lfu"\n')
     monkeypatch.setenv("CACHESERVICE_MAX_VALUE_BYTES", "1MiB")
     settings = Settings(config=file, workers=2)
-    told = programs(settings)
+    told = programs(settings, lends=True)
     monkeypatch.delenv("CACHESERVICE_MAX_VALUE_BYTES")
     file.unlink()
     assert not [name for program in told for name in program.environment if name.startswith("CACHESERVICE_")]
     configs = [WorkerConfig.model_validate_json(program.stdin_data) for program in told]
     assert [each.settings for each in configs] == settings_of_workers(settings)
     assert configs[0].settings.max_value_bytes == MiB
+    assert all(each.lends for each in configs)
     assert configs[0].settings.seeds == ("a:1", "b:2")
     assert configs[1].siblings == ("127.0.0.1:7700", "127.0.0.1:7701")
 

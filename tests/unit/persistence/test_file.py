@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from random import Random
 from sys import getsizeof
@@ -92,6 +93,19 @@ SMALL = [
     SnapshotBlock("entries", 0, [("hot", b"2"), ("höt", b"")]),
     SnapshotBlock("tombstones", 0, [("gone", bytes(8))]),
 ]
+
+
+def test_an_unfinished_snapshot_keeps_few_dirty_pages(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced = [0]
+    monkeypatch.setattr("cacheservice.persistence.format.SYNC_BYTES", 25_000)
+    monkeypatch.setattr(os, "fsync", lambda file: synced.append(os.fstat(file).st_size))
+    writer = SnapshotWriter(tmp_path / "some.snapshot")
+    for seed in range(9):
+        writer.add(SnapshotBlock(KINDS[0], 0, [("key", Random(seed).randbytes(10_000))]))
+    writer.close()
+    assert [size // 10_000 for size in synced] == [0, 3, 6, 9]
 
 
 def test_the_keys_that_were_read_most_are_in_the_closing_record(tmp_path: Path) -> None:
