@@ -32,6 +32,9 @@ TLS_ACCEPTS = 32
 """TLS connections to accept in one iteration of the event loop. In the backlog, peers cannot go first."""
 HELLO_BYTES = 4_096
 """Size of the part of a ClientHello that is searched for PEER_PROTOCOL."""
+UNSENT_BYTES = 128 << 10
+"""Bytes that the kernel takes of a connection beyond those on their way. By default it would hold 4 MiB for
+each client that does not read, which count towards the pod's limit and towards no budget."""
 ACCEPT_PAUSE_SECONDS = 1.0
 ADDRESS_UNAVAILABLE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors that mean that the machine does not have one of a host's addresses, such as ::1 without IPv6."""
@@ -332,6 +335,8 @@ class Acceptor(ABC):
         self._pool.accepted += 1
         accepted.setblocking(False)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if sys.platform == "linux":
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
         task = asyncio.create_task(self._handshake(accepted, str(caller[0]), last_stall))
         self._handshakes[task] = None
         task.add_done_callback(self._forget)

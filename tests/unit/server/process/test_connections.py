@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
+from cacheservice.rpc.acceptor import UNSENT_BYTES
 from cacheservice.server import app
 from cacheservice.server.config import IDLE_CONNECTION_BYTES
 from cacheservice.testing import LocalCluster
@@ -50,3 +54,19 @@ async def test_both_ports_borrow_up_to_a_fifth_and_give_it_back(monkeypatch: pyt
         await redis_clients.aclose()
         await until(lambda: store.limit == store.max_bytes)
         await CacheServiceStub(late).Get(request)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc/net/tcp")
+async def test_the_kernel_holds_little_for_a_client_that_does_not_read() -> None:
+    def queued() -> int:
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+        ends = f":{port:04X}", f":{client.getsockname()[1]:04X}"
+        return sum(int(row[4].partition(":")[0], 16) for row in rows if (row[1][-5:], row[2][-5:]) == ends)
+
+    async with LocalCluster(1, redis_listen="127.0.0.1:0") as cluster:
+        port, loop, size = cluster.servers["n1"].redis_port, asyncio.get_running_loop(), 4_000_000
+        with socket.create_connection(("127.0.0.1", port)) as client:
+            client.setblocking(False)
+            await loop.sock_sendall(client, b"*2\r\n$4\r\nECHO\r\n$%d\r\n%b\r\n" % (size, bytes(size)))
+            await until(lambda: queued() > UNSENT_BYTES // 2)
+            assert queued() < 4 * UNSENT_BYTES
