@@ -3,7 +3,7 @@
 #   kubectl scale statefulset/cacheservice --replicas 3
 # The number of pods is not in these values, so that no upgrade or rollback undoes what you or an autoscaler have set.
 
-# Of each pod, which then holds about 1,750 MiB of entries. If you raise it, make persistence.size three times as much.
+# Of each pod, which then holds about 1,700 MiB of entries. If you raise it, make persistence.size three times as much.
 memory: 2304Mi
 
 # The chart's access file lets applications use all keys, but not act as nodes or operators.

@@ -8,7 +8,7 @@ enabled: true
 replicas: null
 
 # The memory of one pod, such as 512Mi or 4Gi: its request and its limit. Evictable entries get what the process leaves
-# of it: with the production values about 75 % of 2304Mi, or 42 % of 512Mi (docs/operations/memory.md). The handoff
+# of it: with the production values about 74 % of 2304Mi, or 41 % of 512Mi (docs/operations/memory.md). The handoff
 # timeouts are derived from it.
 memory: 1664Mi
 
