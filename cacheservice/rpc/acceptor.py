@@ -35,6 +35,8 @@ HELLO_BYTES = 4_096
 UNSENT_BYTES = 128 << 10
 """Bytes that the kernel takes of a connection beyond those on their way. By default it would hold 4 MiB for
 each client that does not read, which count towards the pod's limit and towards no budget."""
+TCP_NOTSENT_LOWAT = 25
+"""Linux's number of that option. Some builds of Python, such as conda-forge's 3.11, do not name it."""
 ACCEPT_PAUSE_SECONDS = 1.0
 ADDRESS_UNAVAILABLE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors that mean that the machine does not have one of a host's addresses, such as ::1 without IPv6."""
@@ -336,7 +338,8 @@ class Acceptor(ABC):
         accepted.setblocking(False)
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if sys.platform == "linux":
-            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES)
+            with suppress(OSError):  # A sandbox may lack the option.
+                accepted.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES)
         task = asyncio.create_task(self._handshake(accepted, str(caller[0]), last_stall))
         self._handshakes[task] = None
         task.add_done_callback(self._forget)
