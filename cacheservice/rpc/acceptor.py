@@ -36,7 +36,7 @@ UNSENT_BYTES = 128 << 10
 """Bytes that the kernel takes of a connection beyond those on their way. By default it would hold 4 MiB for
 each client that does not read, which count towards the pod's limit and towards no budget."""
 TCP_NOTSENT_LOWAT = 25
-"""Linux's number of that option. Some builds of Python, such as conda-forge's 3.11, do not name it."""
+"""Linux's number of that option. Some builds of Python, such as conda-forge's, do not name it."""
 ACCEPT_PAUSE_SECONDS = 1.0
 ADDRESS_UNAVAILABLE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors that mean that the machine does not have one of a host's addresses, such as ::1 without IPv6."""
