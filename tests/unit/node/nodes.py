@@ -167,6 +167,10 @@ class Cluster:
             for node in self.nodes.values():
                 node.ownership.has_clients = True
             await asyncio.sleep(1)
+        await self.overtake(*losers)
+
+    async def overtake(self, *losers: str) -> None:
+        """Gives the other half of a partition the later term, by which it wins the merge."""
         winner = next(node for name, node in self.nodes.items() if name not in losers)
         while winner.ownership.term < self.nodes[losers[0]].ownership.term:
             winner.agreement.end_term(winner.ownership.term, winner.node_id)

@@ -316,6 +316,9 @@ async def test_an_invalidation_holds_after_a_partition_that_outlasts_its_range_t
         budgets.trim(budgets.by_resource["fences"])
     assert [*cluster.nodes["n1"].shard.range_tombstones, *cluster.nodes["n2"].shard.range_tombstones] == []
     monkeypatch.setattr("cacheservice.node.succession.flushes.MERGE_FLUSH_MS", 5_000)
+    # Forgetting the invalidation ends their list of written keys, which takes a term.
+    await cluster.until(lambda: cluster.nodes["n1"].ownership.configuration.given_up is None)
+    await cluster.overtake("n1", "n2")
     await cluster.heal()
     assert held(cluster)
     await asyncio.sleep(5)
