@@ -145,7 +145,7 @@ final class Claiming<T> {
 
   /** Follows "Within a process" in docs/reference/client-protocol.md. The counts are of the loads that were waited for. */
   private void loadLocally(int unshared, int slowFailures) {
-    if (result.isDone()) return;
+    if (result.isDone() || nodes.isClosed()) return; // A close may fail the call to the node before it fails the result.
     var own = new LocalLoads.Load();
     var other = unshared < 2 ? client.localLoads.running.putIfAbsent(key, own) : null;
     if (other == null) {

@@ -286,6 +286,8 @@ final class Nodes {
         .collect(Collectors.joining(","));
   }
 
+  boolean isClosed() { return isClosed; }
+
   void close() {
     isClosed = true;
     pending.forEach(future -> future.completeExceptionally(new Unavailable("the client is closed")));
