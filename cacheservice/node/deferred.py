@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from cacheservice.node.memory.budgets import Budget
+from cacheservice.util.eager_future import EagerFuture
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -19,24 +20,30 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Deferred(Generic[T_co]):
-    """A result that is available once `future` is done. `steps` convert the future's value, in order."""
+    """A result that is available once `work` is done. `steps` convert that future's value, in order."""
 
-    __slots__ = ("future", "steps")
+    __slots__ = ("steps", "work")
 
-    def __init__(self, future: Future[Any], steps: tuple[Callable[[Any], Any], ...] = ()) -> None:
-        self.future = future
+    def __init__(
+        self, work: EagerFuture[Any] | Future[Any], steps: tuple[Callable[[Any], Any], ...] = ()
+    ) -> None:
+        self.work: EagerFuture[Any] = work if isinstance(work, EagerFuture) else EagerFuture(work)
         self.steps = steps
 
+    @property
+    def future(self) -> Future[Any]:
+        return self.work.future
+
     def result(self) -> T_co:
-        """Returns the result, or raises the future's error. Call it once, after `future` is done."""
-        result: T_co = self.future.result()
+        """Returns the result, or raises the future's error. Call it once, after `work` is done."""
+        result: T_co = self.work.result()
         for step in self.steps:
             result = step(result)
         return result
 
     def release_at_end(self, quota: Budget, account: str) -> None:
         """Gives one unit back to the account when the work has ended or is cancelled."""
-        self.future.add_done_callback(partial(_release, quota, account))
+        self.work.when_done(partial(_release, quota, account))
 
 
 def _release(quota: Budget, account: str, _: object) -> None:
@@ -50,5 +57,5 @@ MaybeDeferred: TypeAlias = T | Deferred[T]
 def then(pending: MaybeDeferred[T], step: Callable[[T], U]) -> MaybeDeferred[U]:
     """Applies `step` to a result: at once, or when the deferred result is read."""
     if isinstance(pending, Deferred):
-        return Deferred(pending.future, (*pending.steps, step))
+        return Deferred(pending.work, (*pending.steps, step))
     return step(pending)

@@ -25,6 +25,7 @@ CLOCK_ID: Final = os.urandom(6).hex()
 _MIN_GAIN_MS: Final = 5
 """Minimum improvement, in milliseconds, for which the estimate of the server's clock is updated."""
 _ROUNDING_MS: Final = 2
+_MAX_DRIFT: Final[float] = MAX_DRIFT
 
 
 def clock_ms() -> int:
@@ -54,7 +55,7 @@ class ClockEstimate:
             self._offset_ms, self._measured_ms = reading_ms - now_ms, now_ms
 
     def _at_least(self, local_ms: float) -> float:
-        return local_ms + self._offset_ms - (local_ms - self._measured_ms) * MAX_DRIFT
+        return local_ms + self._offset_ms - (local_ms - self._measured_ms) * _MAX_DRIFT
 
     def deadline_ms(self, deadline: float) -> int:
         """Converts a local time, in seconds, to a server time that is no later; 0 if unknown.

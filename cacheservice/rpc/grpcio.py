@@ -21,7 +21,7 @@ from urllib.parse import unquote
 import grpc
 
 from cacheservice.errors import CacheServiceError, Unauthenticated
-from cacheservice.rpc.acceptor import ConnectionPool
+from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms
 from cacheservice.rpc.http2.connection import MAX_HEADER_BYTES, MAX_STREAMS
 from cacheservice.rpc.http2.header_reader import is_common

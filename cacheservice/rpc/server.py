@@ -41,6 +41,7 @@ from cacheservice.rpc.http2.memory_budget import MemoryBudget as MemoryBudget
 from cacheservice.rpc.refused_handshakes import RefusedHandshakes
 from cacheservice.telemetry.latency import CallWaits
 from cacheservice.util.certificates import Certificates
+from cacheservice.util.eager_future import EagerFuture
 from cacheservice.util.scheduler import Scheduler
 from cacheservice.wire.status import status_code, to_status
 
@@ -142,15 +143,19 @@ class CallObserver:
 
 
 class PendingResponse:
-    """A response that `build` returns once `future` is done. Unlike a coroutine, it needs no task.
+    """A response that `build` returns once `work` is done. Unlike a coroutine, it needs no task.
 
     The server calls `build` exactly once, even if the caller has gone, so `build` may release resources.
     """
 
-    def __init__(self, future: asyncio.Future[Any], build: Callable[[], Any]) -> None:
-        self.future = future
+    def __init__(self, work: EagerFuture[Any] | asyncio.Future[Any], build: Callable[[], Any]) -> None:
+        self.work: EagerFuture[Any] = work if isinstance(work, EagerFuture) else EagerFuture(work)
         self.build = build
         self._observers: list[CallObserver] | None = None
+
+    @property
+    def future(self) -> asyncio.Future[Any]:
+        return self.work.future
 
     def observe(self, observer: CallObserver) -> None:
         if self._observers is None:

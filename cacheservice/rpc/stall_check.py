@@ -14,7 +14,7 @@ from pathlib import Path
 from time import monotonic
 from urllib.parse import unquote
 
-from cacheservice.rpc.acceptor import ConnectionPool
+from cacheservice.rpc.connection_pool import ConnectionPool
 
 CHECK_SECONDS = 2.0
 """Time after a stall in which callers are checked. grpcio needs far less to cancel the abandoned calls."""

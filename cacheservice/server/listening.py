@@ -6,8 +6,8 @@ import socket
 from collections.abc import Callable, Iterable
 
 from cacheservice.membership import Member, State
-from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.builtin.server import BuiltinServer
+from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.grpcio import GrpcioServer
 from cacheservice.rpc.server import CallerAccounts, MemoryBudget, Server, ServerOptions
 from cacheservice.server.auth.access import Access

@@ -11,7 +11,15 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 
 from google.protobuf.message_factory import GetMessageClass
-from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_f64_le, write_i32_le, write_i64_le
+from librt.strings import (
+    BytesWriter,
+    read_f64_le,
+    read_i32_le,
+    read_i64_le,
+    write_f64_le,
+    write_i32_le,
+    write_i64_le,
+)
 
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.v1 import cache_pb2 as pb
@@ -389,6 +397,57 @@ def write_get_or_lease_head(outcome: int, token: bytes, recently_changed: bool, 
         _write_delimited(out, 0x1A, token)
         _write_varint(out, 0x20, int(recently_changed))
     _write_varint(out, 0x12, value_bytes)
+    return out.getvalue()
+
+
+class SetFields:
+    """The fields of a SetRequest that a usual write has, also that of a loaded value."""
+
+    def __init__(self) -> None:
+        self.key = ""
+        self.value = b""
+        self.ttl_seconds = 0.0
+        self.stale_seconds = 0.0
+        self.load_seconds = 0.0
+        self.lease_token = b""
+
+
+def read_set_request(message: bytes) -> SetFields | None:
+    """Reads a SetRequest that has no other fields, and these in ascending order. Otherwise returns None."""
+    fields, size = SetFields(), len(message)
+    end = previous = 0
+    while end < size:
+        tag, start = message[end], end + 1
+        start, end = (start, start + 8) if tag & 7 == 1 else _span_at(message, start)
+        if tag <= previous or end > size:
+            return None
+        previous = tag
+        if tag == 0x0A:
+            try:
+                fields.key = message[start:end].decode()
+            except UnicodeDecodeError:
+                return None
+        elif tag == 0x12:
+            fields.value = message[start:end]
+        elif tag == 0x19:
+            fields.ttl_seconds = read_f64_le(message, start)
+        elif tag == 0x21:
+            fields.stale_seconds = read_f64_le(message, start)
+        elif tag == 0x29:
+            fields.load_seconds = read_f64_le(message, start)
+        elif tag == 0x52:
+            fields.lease_token = message[start:end]
+        else:
+            return None
+    return fields
+
+
+def write_set_response(outcome: int, version: int, replicas: int, reason: int) -> bytes:
+    out = BytesWriter()
+    _write_varint(out, 0x08, outcome)
+    _write_varint(out, 0x10, version)
+    _write_varint(out, 0x18, replicas)
+    _write_varint(out, 0x20, reason)
     return out.getvalue()
 
 

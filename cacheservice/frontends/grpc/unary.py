@@ -25,6 +25,7 @@ from cacheservice.server.gateway import (
     MaybeDeferred,
     Operation,
     Result,
+    Set,
 )
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.flat import read_only_key
@@ -33,6 +34,7 @@ Encode: TypeAlias = Callable[[Any], Any]
 """Builds a response from an operation's result."""
 _ENCODE_GET: Final[Encode] = encode.get_in_parts
 _ENCODE_GET_OR_LEASE: Final[Encode] = encode.get_or_lease
+_ENCODE_SET: Final[Encode] = encode.set_
 
 
 def caller_of(gateway: Gateway, call: Identity) -> Caller:
@@ -53,7 +55,7 @@ def execute_one(
 
 def _now_or_later(results: MaybeDeferred[list[Result]], to_response: Encode) -> Any:
     if isinstance(results, Deferred):
-        return PendingResponse(results.future, _Later(results, to_response).response)
+        return PendingResponse(results.work, _Later(results, to_response).response)
     return _response(results, to_response)
 
 
@@ -93,7 +95,7 @@ class KeyServicer:
     def __init__(self, gateway: Gateway, bounds: decode.Bounds) -> None:
         self._gateway = gateway
         self._bounds = bounds
-        self.readers = {"Get": _plain_get, "GetOrLease": _plain_get_or_lease}
+        self.readers = {"Get": _plain_get, "GetOrLease": _plain_get_or_lease, "Set": decode.usual_set}
 
     def Get(self, request: Any, context: Context) -> Any:
         if isinstance(request, Get):
@@ -112,13 +114,13 @@ class KeyServicer:
         results = gateway.get_or_lease(caller_of(gateway, context), request, time_left_ms(context))
         return _now_or_later(results, _ENCODE_GET_OR_LEASE)
 
-    def Set(self, request: driver_pb2.SetRequest, context: Context) -> Any:
+    def Set(self, request: Any, context: Context) -> Any:
         try:
-            write = decode.set_(request, self._bounds)
+            write = request if isinstance(request, Set) else decode.set_(request, self._bounds)
         except InvalidArgument as error:
             self._release_invalid([request], [error], context)
             raise
-        return execute_one(self._gateway, context, write, encode.set_)
+        return execute_one(self._gateway, context, write, _ENCODE_SET)
 
     def _release_invalid(
         self, requests: Sequence[driver_pb2.SetRequest], results: Sequence[Result], context: Context

@@ -44,7 +44,7 @@ from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.table import COMMANDS
-from cacheservice.rpc.acceptor import ConnectionPool
+from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.server import ConnectionBudget, internal_error
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway, Publisher

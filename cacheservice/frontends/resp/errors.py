@@ -29,7 +29,7 @@ def error_reply(error: Exception) -> Error:
 
 def outcome_of(done: Deferred[object]) -> object:
     """Returns the result of a completed request, or the reply for its error."""
-    if done.future.cancelled():
+    if done.work.cancelled():
         return Error("ERR the node is stopping; the command may have been executed")
     try:
         return done.result()

@@ -16,7 +16,6 @@ from cacheservice.errors import CacheServiceError, NotOnDisk, NotReady, TooFewRe
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wait_ms, timeout_for_size_ms
-from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Namespaces
@@ -37,6 +36,7 @@ from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import Group
 from cacheservice.telemetry.latency import CALL_WAITS, REPLICAS
+from cacheservice.util.eager_future import EagerFuture, as_eager
 from cacheservice.util.scheduler import Scheduler
 
 TIMEOUTS_PER_REQUEST: Final = 4
@@ -84,10 +84,10 @@ class _Write:
         self.late_at = late_at
         self.deadline = deadline
         self.acks: Acks = [1] * len(changes)
-        self.requests: dict[str, PendingReply[list[int]]] = {}
+        self.requests: dict[str, EagerFuture[list[int]]] = {}
         """The request to each replica that has not confirmed the changes in this term."""
         self.waits = CALL_WAITS.get()
-        self.done: asyncio.Future[Acks] = asyncio.get_running_loop().create_future()
+        self.done: EagerFuture[Acks] = EagerFuture()
 
 
 class Replicator:
@@ -148,7 +148,7 @@ class Replicator:
         self._timeout_ms = timeout_ms
         self._min_wait_ms = failure_wait_ms(timeout_ms)
         self._writes: dict[_Write, None] = {}
-        self._resent: dict[tuple[str, str], PendingReply[list[int]]] = {}
+        self._resent: dict[tuple[str, str], EagerFuture[list[int]]] = {}
         """By replica and key: the request that carries a large entry, because a delta had no base."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0
@@ -170,7 +170,7 @@ class Replicator:
 
     def replicate(
         self, changes: Sequence[Change], timeout_ms: int, takeover: Takeover | None = None, charge: int = 0
-    ) -> asyncio.Future[Acks]:
+    ) -> EagerFuture[Acks]:
         """Replicates changes that this node has just made as the primary. Completes within `timeout_ms`.
 
         Until then, it holds `charge` bytes of the window, and those of other keys that have to travel along.
@@ -346,7 +346,7 @@ class Replicator:
         if not by_node:
             self._end_round(write)
 
-    def _end_round(self, write: _Write) -> None:
+    def _end_round(self, write: _Write, *, is_eager: bool = False) -> None:
         """Continues a write whose requests are all answered: sends more, waits, starts again or finishes."""
         groups, delivery = write.groups, write.delivery
         assert delivery is not None
@@ -361,7 +361,7 @@ class Replicator:
         elif write.must_restart:
             self._restart_with_bases(write)
         else:
-            self._finish(write)
+            self._finish(write, is_eager=is_eager)
 
     def _restart_with_bases(self, write: _Write) -> None:
         if not write.baseless:
@@ -415,7 +415,7 @@ class Replicator:
         self.in_flight.add(delivery, node_id, self._transport.lane(node_id, changes), changes)
         timeout_ms = timeout_for_size_ms(TIMEOUTS_PER_REQUEST * self._timeout_ms, self._bytes_in_flight)
         sent = self._transport.replicate(node_id, changes, term=term, timeout_ms=timeout_ms)
-        request = write.requests[node_id] = reply_to(sent)
+        request = write.requests[node_id] = as_eager(sent)
         request.when_done(partial(self._on_response, write, delivery, node_id, term, rows, changes))
 
     def _adapted(
@@ -438,7 +438,7 @@ class Replicator:
         term: int,
         rows: list[int],
         changes: Sequence[Change],
-        response: PendingReply[list[int]],
+        response: EagerFuture[list[int]],
     ) -> None:
         """Counts a replica's response. Sends it what it lacks, or ends the round if it was the last."""
         try:
@@ -459,7 +459,7 @@ class Replicator:
         if again:
             self._send_states(write, node_id, again)
         elif not write.requests:
-            self._end_round(write)
+            self._end_round(write, is_eager=True)
 
     def _send_states(self, write: _Write, node_id: str, rows: list[int]) -> None:
         """Sends whole entries in place of deltas. If one is on its way, repeats the deltas after it."""
@@ -478,7 +478,7 @@ class Replicator:
                 request.future.add_done_callback(partial(self._resent.pop, (node_id, state.key)))
 
     def _repeat(
-        self, write: _Write, node_id: str, rows: list[int], earlier: PendingReply[list[int]], _: object
+        self, write: _Write, node_id: str, rows: list[int], earlier: EagerFuture[list[int]], _: object
     ) -> None:
         if write.requests.get(node_id) is earlier:
             self._send(write, node_id, rows, _message(write, rows))
@@ -583,7 +583,8 @@ class Replicator:
         is_refused = isinstance(error, TooFewReplicas) and not self._ownership.is_strict(key)
         (self.refusals.failed if is_refused else self.hints).add(key)
 
-    def _finish(self, write: _Write) -> None:
+    def _finish(self, write: _Write, *, is_eager: bool = False) -> None:
+        """`is_eager` means that the caller has nothing left to do; see `EagerFuture.deliver`."""
         del self._writes[write]
         self._end_delivery(write)
         self._bytes_in_flight -= write.size
@@ -597,9 +598,11 @@ class Replicator:
         if write.done.done():
             return
         if write.is_taken_over and write.takeover is not None:
-            write.takeover.begin(write.acks, write.done)
+            write.takeover.begin(write.acks, write.done.future)
+        elif is_eager:
+            write.done.deliver(write.acks)
         else:
-            write.done.set_result(write.acks)
+            write.done.future.set_result(write.acks)
 
     def _check_at(self, due: int, now: int) -> None:
         """Schedules `_check`. One timer serves all writes, because a timer for each would cost more."""

@@ -17,6 +17,7 @@ from cacheservice.node.memory.budgets import Budget
 from cacheservice.node.operations import Delete, Get, Increment, Operation, RateLimit, Set
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.telemetry.latency import CALL_WAITS, CallWaits
+from cacheservice.util.eager_future import EagerFuture
 
 MAX_CALLS: Final = 128
 MAX_BYTES: Final = 192 << 10
@@ -49,10 +50,8 @@ def kind_of(operation: Operation) -> int:
 class Call(Deferred[Any]):
     """A request that waits without a task, for a `reason` of the slow log. Its caller may cancel `future`."""
 
-    def __init__(
-        self, budget: RequestBudget, operations: Sequence[Operation], reason: int, future: asyncio.Future[Any]
-    ) -> None:
-        super().__init__(future)
+    def __init__(self, budget: RequestBudget, operations: Sequence[Operation], reason: int) -> None:
+        super().__init__(EagerFuture())
         self.budget = budget
         self.operations = operations
         self._quota: Budget | None = None
@@ -63,15 +62,20 @@ class Call(Deferred[Any]):
             self._waits.begin(reason)
 
     def release_at_end(self, quota: Budget, account: str) -> None:
-        """Leaves it to `_end`, which is cheaper than a callback of `future`."""
+        """Leaves it to `_end`, which is cheaper than a callback."""
         self._quota, self._account = quota, account
 
     def is_wanted(self) -> bool:
         """Whether the caller still waits. If not, the call ends."""
-        return not self.future.done() or self._end()
+        return not self.work.done() or self._end()
 
-    def finish(self, result: object) -> None:
-        if self._end():
+    def finish(self, result: object, *, is_eager: bool = False) -> None:
+        """With `is_eager`, the caller goes on at once; see `EagerFuture.deliver`."""
+        if not self._end():
+            return
+        if is_eager:
+            self.work.deliver(result)
+        else:
             self.future.set_result(result)
 
     def fail(self, error: BaseException) -> None:
@@ -102,7 +106,7 @@ class Call(Deferred[Any]):
         if self._quota is not None:
             self._quota.charge(self._account, -1)
             self._quota = None
-        return not self.future.done()
+        return not self.work.done()
 
 
 def _cancel(future: asyncio.Future[Any], _: object) -> None:

@@ -8,7 +8,7 @@ Lone operations that arrive together wait in the `Batcher` for the end of the ev
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,7 +17,6 @@ from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.node.batches.columns import Reads
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import NOWHERE, RequestBudget
-from cacheservice.node.cluster.replies import PendingReply, reply_to
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.deferred import Deferred, MaybeDeferred, T, then
 from cacheservice.node.namespaces import Namespaces
@@ -60,6 +59,7 @@ from cacheservice.node.shard import reading
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import Tasks, chain
 from cacheservice.telemetry.latency import OWNERS, REPLICAS
+from cacheservice.util.eager_future import EagerFuture, as_eager
 
 
 class _Attempt:
@@ -109,7 +109,6 @@ class Coordinator:
         """Number of first attempts in flight."""
         self._are_values_large = False
         """Whether the latest forwarded reads were large. The transport then decides how many may meet."""
-        self._create_future: Callable[[], asyncio.Future[Any]] | None = None
         primary.reroute = self._reroute
         queue = WindowQueue(
             shard.account, max_response_bytes, primary.window, router, self._resume, self.spawn
@@ -199,14 +198,9 @@ class Coordinator:
                 node_id = self._router.other_primary(keys)
         if not node_id or node_id == self._router.node_id:
             return self.spawn(self._forwarder.execute_within(budget, operations))
-        call = self._new_call(budget, operations, OWNERS)
+        call = Call(budget, operations, OWNERS)
         self._forward([call], operations, node_id, budget)
         return call
-
-    def _new_call(self, budget: RequestBudget, operations: Sequence[Operation], reason: int) -> Call:
-        if self._create_future is None:  # Before Python 3.12, finding the loop takes a system call.
-            self._create_future = asyncio.get_running_loop().create_future
-        return Call(budget, operations, reason, self._create_future())
 
     def _join_batch(self, budget: RequestBudget, operations: Sequence[Operation]) -> Call | None:
         """Holds a lone operation for others to join, unless it need not wait, or may be slow."""
@@ -220,12 +214,12 @@ class Coordinator:
         if holders.primary != self._router.node_id:
             if budget.hops_left < MAX_HOPS or not self._router.may_retry(operation):
                 return None
-            call = self._new_call(budget, operations, OWNERS)
+            call = Call(budget, operations, OWNERS)
             self._batcher.add(call, holders.primary, READ if kind == READ else OTHER_WRITE, ownership.term)
             return call
         if kind == READ or not holders.replicas or self._window.waiting or key in shard.unconfirmed.by_key:
             return None
-        call = self._new_call(budget, operations, REPLICAS)
+        call = Call(budget, operations, REPLICAS)
         self._batcher.add(call, holders, kind, ownership.term)
         return call
 
@@ -246,7 +240,7 @@ class Coordinator:
             elif ownership.is_stable or ownership.may_serve(keys_of(operations)):
                 results = self._primary.apply(budget, operations)
                 if isinstance(results, Deferred):
-                    results.future.add_done_callback(partial(_share_out, calls, results))
+                    results.work.when_done(partial(_share_out, calls, results))
                 else:
                     _share_out(calls, results)
                 return
@@ -359,9 +353,9 @@ class Coordinator:
         )
         self._attempts += 1
         attempt = _Attempt(node_id, calls, len(operations), now, limit_ms, is_read)
-        reply_to(sent).when_done(partial(self._on_results, attempt))
+        as_eager(sent).when_done(partial(self._on_results, attempt))
 
-    def _on_results(self, attempt: _Attempt, reply: PendingReply[list[Result]]) -> None:
+    def _on_results(self, attempt: _Attempt, reply: EagerFuture[list[Result]]) -> None:
         results = self._end_attempt(attempt, reply)
         if results is not None or attempt.failure is not None:
             self._deliver(attempt, attempt.calls, results or [])
@@ -405,7 +399,7 @@ class Coordinator:
             is_complete = is_complete and result is not None
             results.append(result)
         if is_complete:
-            call.finish(results)
+            call.finish(results, is_eager=True)
         elif call.is_wanted():
             again = [operations[row] for row, each in enumerate(results) if each is None]
             retry: MaybeDeferred[list[Result]] = self.spawn(
@@ -419,23 +413,23 @@ class Coordinator:
         if not node_id:
             return self.spawn(self._forwarder.get_many(keys, timeout_ms, values_only=values_only))
         limit_ms = self._router.attempt_timeout_ms(node_id, timeout_ms, 0, True)
-        call = self._new_call(self._router.new_budget(timeout_ms, MAX_HOPS), (), OWNERS)
+        call = Call(self._router.new_budget(timeout_ms, MAX_HOPS), (), OWNERS)
         attempt = _Attempt(node_id, [call], len(keys), call.budget.deadline - timeout_ms, limit_ms, True)
         sent = self._transport.read(node_id, keys, values_only=True, timeout_ms=limit_ms)
         self._attempts += 1
-        reply_to(sent).when_done(partial(self._on_read, attempt, keys))
+        as_eager(sent).when_done(partial(self._on_read, attempt, keys))
         return call
 
-    def _on_read(self, attempt: _Attempt, keys: list[str], reply: PendingReply[Reads | None]) -> None:
+    def _on_read(self, attempt: _Attempt, keys: list[str], reply: EagerFuture[Reads | None]) -> None:
         reads, call = self._end_attempt(attempt, reply), attempt.calls[0]
         if reads is not None and not reads.errors:
-            call.finish(reads.fit(self.max_response_bytes))
+            call.finish(reads.fit(self.max_response_bytes), is_eager=True)
         elif call.is_wanted():
             call.follow(
                 self.spawn(self._forwarder.finish_read(attempt.node_id, keys, reads, call.budget.deadline))
             )
 
-    def _end_attempt(self, attempt: _Attempt, reply: PendingReply[T]) -> T | None:
+    def _end_attempt(self, attempt: _Attempt, reply: EagerFuture[T]) -> T | None:
         """Records how a forwarded attempt has ended, and returns the peer's response, or None.
 
         With None, either `attempt.failure` is set, or the calls are cancelled or have the exception.
@@ -502,9 +496,11 @@ def _share_out(calls: list[Call], commit: MaybeDeferred[list[Result]], _: object
         for call in calls:
             call.fail(error)
         return
+    # A commit that has ended at once may have been begun on behalf of another request, which is not done.
+    is_eager = isinstance(commit, Deferred)
     for row, call in enumerate(calls):
         result = results[row]
-        call.finish([result.copy() if isinstance(result, CacheServiceError) else result])
+        call.finish([result.copy() if isinstance(result, CacheServiceError) else result], is_eager=is_eager)
 
 
 def _fill_gaps(results: list[Result | None], retried: list[Result]) -> list[Result]:

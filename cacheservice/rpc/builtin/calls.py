@@ -355,7 +355,7 @@ class ServedCall:
             result = self.method.handler(self.next_request(), self)
             if isinstance(result, PendingResponse):
                 self._pending = result
-                result.future.add_done_callback(self._completed)
+                result.work.when_done(self._completed)
             elif is_awaitable(result):
                 self._await(result)
             else:

@@ -21,6 +21,7 @@ from cacheservice.rpc.http2.memory_budget import COPIES, ConnectionBudget
 from cacheservice.rpc.http2.receiver import End
 from cacheservice.rpc.server import MIN_SHED_SECONDS, Method, Pipeline, call_status, internal_error
 from cacheservice.rpc.timing import TIMER_SECONDS, QueueDelayEstimator, SlowRequestTracker
+from cacheservice.util.eager_future import EagerFuture
 from cacheservice.wire.format import CHECKED_BYTES, LargeRequest, parse_request
 
 MAX_IN_FLIGHT = 64
@@ -45,9 +46,9 @@ class LargeMessage:
         self._open = 1
         budget.hold(self._size)
 
-    def retain_until(self, future: asyncio.Future[Any]) -> None:
+    def retain_until(self, work: EagerFuture[Any]) -> None:
         self._open += 1
-        future.add_done_callback(self.ended)
+        work.when_done(self.ended)
 
     def ended(self, _: object = None) -> None:
         """Drops one reference to the message, and frees its budget with the last one."""
@@ -105,7 +106,7 @@ class PipelinedCall:
         """Messages with requests that have not been started. The stream is paused while there is one."""
         self._left_in_turn = REQUESTS_PER_TURN
         self._turn_began = 0.0
-        self._in_flight: set[asyncio.Future[Any]] = set()
+        self._in_flight = 0
         self._is_last = False
         """Whether no more requests will arrive, or be read."""
         self._is_open = True
@@ -212,7 +213,7 @@ class PipelinedCall:
             self.end(DONE)
 
     def _is_full(self) -> bool:
-        return len(self._in_flight) >= MAX_IN_FLIGHT or self._stream.is_behind(MAX_UNSENT_BYTES)
+        return self._in_flight >= MAX_IN_FLIGHT or self._stream.is_behind(MAX_UNSENT_BYTES)
 
     def _must_yield(self) -> bool:
         return self._left_in_turn <= 0 or self._step_queue.is_turn_full
@@ -234,12 +235,12 @@ class PipelinedCall:
                 tracker.finish(request, arrived, waited)
             return
         if large is not None:
-            large.retain_until(response.future)
-        self._in_flight.add(response.future)
+            large.retain_until(response.work)
+        self._in_flight += 1
         build = response.build
         if tracker is not None:
             build = tracker.defer(request, build, arrived, waited)
-        response.future.add_done_callback(partial(self._finished, build, is_alone))
+        response.work.when_done(partial(self._finished, build, is_alone))
 
     def _pause(self) -> None:
         """Stops reading messages. Those read after the pause count as having arrived at its start."""
@@ -265,8 +266,8 @@ class PipelinedCall:
         self._left_in_turn = REQUESTS_PER_TURN
         self._start_requests()
 
-    def _finished(self, build: Callable[[], bytes], is_alone: bool, future: asyncio.Future[Any]) -> None:
-        self._in_flight.discard(future)
+    def _finished(self, build: Callable[[], bytes], is_alone: bool, _: object) -> None:
+        self._in_flight -= 1
         try:
             message = build()
             if self._is_open:

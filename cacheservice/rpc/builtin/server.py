@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from functools import partial
 
 from cacheservice.errors import CacheServiceError, Overloaded
-from cacheservice.rpc.acceptor import ConnectionPool
 from cacheservice.rpc.builtin.calls import Methods, admit
 from cacheservice.rpc.builtin.pipelines import Pipelines
+from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.http2.dispatch import ConnectionLimit
 from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.server import Server

@@ -53,12 +53,20 @@ from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import collections
 from cacheservice.store import Entry
 from cacheservice.v1 import cache_pb2 as pb
-from cacheservice.wire.flat import FlatRequest, hash_request, write_get_or_lease_head, write_get_response
+from cacheservice.wire.flat import (
+    FlatRequest,
+    hash_request,
+    write_get_or_lease_head,
+    write_get_response,
+    write_set_response,
+)
 from cacheservice.wire.format import MessageWriter, tag, varint
 
 _VALUE = tag(driver_pb2.GetResponse.VALUE_FIELD_NUMBER)
 _RESPONSE = tag(driver_pb2.GetResult.RESPONSE_FIELD_NUMBER)
 _RESULTS = tag(driver_pb2.BatchGetResponse.RESULTS_FIELD_NUMBER)
+_STORED: Final[int] = pb.SET_OUTCOME_STORED
+_NOT_STORED: Final[int] = pb.SET_OUTCOME_NOT_STORED
 _SCAN_STEP_BYTES: Final = 128 * 1024
 _SCAN_ENTRY_BYTES: Final = 2 * 1024
 """Fixed cost of encoding an entry, expressed in bytes of _SCAN_STEP_BYTES."""
@@ -180,10 +188,10 @@ def release(result: ReleaseResult) -> driver_pb2.ReleaseLeaseResponse:
     )
 
 
-def set_(result: SetResult) -> driver_pb2.SetResponse:
-    response = driver_pb2.SetResponse()
-    fill_set(response, result)
-    return response
+def set_(result: SetResult) -> bytes:
+    """Returns the serialised SetResponse."""
+    outcome = _STORED if result.stored else _NOT_STORED
+    return write_set_response(outcome, result.version, result.replicas, result.reason or 0)
 
 
 def fill_set(response: driver_pb2.SetResponse, result: SetResult) -> None:
@@ -281,7 +289,9 @@ def rpc_response(result: Success) -> Any:
     if isinstance(result, (CollectionRead, CollectionWritten)):
         return collections.response(result)
     if isinstance(result, SetResult):
-        return set_(result)
+        response = driver_pb2.SetResponse()
+        fill_set(response, result)
+        return response
     if isinstance(result, GetResult):
         return get(result)
     message = driver_pb2.KeyResult()

@@ -59,7 +59,7 @@ def pending_response(
         except Exception:
             return encode_error(internal_error())
 
-    return PendingResponse(deferred.future, build)
+    return PendingResponse(deferred.work, build)
 
 
 class ReceiveLimit:

@@ -71,9 +71,8 @@ _ALL_FLAGS: Final = 63
 _VIEWED_BYTES: Final = 256 * 1024
 """Size of an entry from which its deltas are not copied. All that precedes them is shorter."""
 _NOTES_START: Final = 13
-_LONE_HEAD: Final = Struct("<BqqIII")
-"""What precedes the key in a block of one entry without a note."""
 _LONE_KEY_START: Final = 29
+"""Where the key begins in a block of one entry without a note. Its two sizes and the entry's precede it."""
 _ONE_ROW: Final = 1 << 32
 """No bytes of notes and one row, as one number."""
 _KIND_AND_VERSION: Final = Struct("<BQ")
@@ -168,8 +167,15 @@ def _lone_block(change: Change, now: int) -> bytes | None:
     packed = change.packed
     if packed is None or change.group is not None or _flags(change):
         return None
-    key = change.key.encode()
-    return _LONE_HEAD.pack(LAYOUT, now, _ONE_ROW, len(key), len(change.key), len(packed)) + key + packed
+    key, head = change.key.encode(), BytesWriter()
+    head.append(LAYOUT)
+    write_i64_le(head, now)
+    write_i64_le(head, _ONE_ROW)
+    write_i32_le(head, len(key))
+    write_i32_le(head, len(change.key))
+    write_i32_le(head, len(packed))
+    head.write(key)
+    return head.getvalue() + packed
 
 
 def _flags(change: Change) -> int:
@@ -355,8 +361,8 @@ def _without_entries(block: bytes, start: int) -> tuple[list[Change], list[int]]
         if block[start] != LAYOUT:
             raise ValueError(f"layout {block[start]}")
         if not start and len(block) > _LONE_KEY_START and read_i64_le(block, _NOTES_START - 4) == _ONE_ROW:
-            _, _, _, key_bytes, characters, size = _LONE_HEAD.unpack_from(block)
-            at: int = _LONE_KEY_START + key_bytes
+            characters, size = size_at(block, _LONE_KEY_START - 8), size_at(block, _LONE_KEY_START - 4)
+            at = _LONE_KEY_START + size_at(block, _LONE_KEY_START - 12)
             key = block[_LONE_KEY_START:at].decode()
             if len(key) == characters and FLAGS < size == len(block) - at:
                 return [Change(key, version_at(block, at), None)], [at, len(block)]

@@ -25,7 +25,6 @@ from cacheservice.rpc.server import (
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import columns, configuration, decode, replication
 from cacheservice.server.codecs import peer as peer_codec
-from cacheservice.server.codecs.replication import read_request
 from cacheservice.server.config import Settings
 from cacheservice.server.control.peer_exchange import Call, IncomingStream, PeerExchange
 from cacheservice.server.export import ClusterExport
@@ -101,15 +100,8 @@ class PeerServicer:
         self._lifelines.close()
 
     def Exchange(self, context: PipelineContext) -> Pipeline:
-        access, exchange, begin = self._access, self._exchange, self._begin
-        stream = exchange.open_stream(partial(access.check_sender, context) if access.has_rules else None)
-        return Pipeline(
-            lambda request: begin(request, stream),
-            read=read_request,
-            shed=exchange.shed,
-            on_slow=self._on_slow,
-            budget=self._budget,
-        )
+        check_sender = partial(self._access.check_sender, context) if self._access.has_rules else None
+        return self._exchange.open(check_sender, self._begin, self._on_slow, self._budget)
 
     async def Gossip(self, request: peer_pb2.GossipRequest, context: Context) -> peer_pb2.GossipResponse:
         self._access.check_sender(context, request.sender.node_id)

@@ -25,13 +25,13 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import BYTES_PER_TURN, MAX_COMBINED, MAX_COMBINED_BYTES, MAX_TRACES, SLOW_SECONDS
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
-from cacheservice.node.cluster.replies import PendingReply
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.rpc.traces import TRACES
 from cacheservice.server.codecs.replication import ReplicaCompressor
 from cacheservice.telemetry.otel import Trace, add_traces
+from cacheservice.util.eager_future import EagerFuture
 from cacheservice.wire.flat import (
     MAX_ROWS_BYTES,
     PEER_RESPONSE_TAG,
@@ -65,7 +65,7 @@ class StreamEnded(Exception):
         self.is_refused = is_refused
 
 
-class PeerRequest(PendingReply[Any]):
+class PeerRequest(EagerFuture[Any]):
     """A caller's request, whose rows can be combined with those of other requests.
 
     Requests with the same `kind` can be sent together; those with an empty `kind` are sent alone. `size` is

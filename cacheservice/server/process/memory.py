@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.node.memory.budgets import Budgets
-from cacheservice.rpc.acceptor import ConnectionPool
+from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.server import MemoryBudget, refusing_budget
 from cacheservice.store.account import MemoryAccount
 from cacheservice.store.bounds import HEADROOM

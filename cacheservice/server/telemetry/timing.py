@@ -167,16 +167,16 @@ class TimedBatches:
             return self._begin(request, caller)
         weight = sampler.weight
         started = perf_counter()
-        work = self._begin(request, caller)
-        if isinstance(work, PendingResponse):
+        response = self._begin(request, caller)
+        if isinstance(response, PendingResponse):
             # A batch that is being forwarded, or runs in a task, counts as waiting for the owners.
             waits = CALL_WAITS.get()
             is_forwarded = waits is not None and waits.is_waiting(OWNERS)
-            waited = self._others if is_forwarded or isinstance(work.future, asyncio.Task) else self._replicas
-            work.future.add_done_callback(lambda _: waited.add(perf_counter() - started, weight))
+            waited = self._others if is_forwarded or response.work.is_task() else self._replicas
+            response.work.when_done(lambda _: waited.add(perf_counter() - started, weight))
         else:
             self._at_once.add(perf_counter() - started, weight)
-        return work
+        return response
 
 
 class LoopDelay:

@@ -18,7 +18,7 @@ import pytest
 from cacheservice.driver.v1 import driver_pb2 as driver
 from cacheservice.resp.protocol import encode
 from cacheservice.rpc import grpcio, stall_check
-from cacheservice.rpc.acceptor import ConnectionPool
+from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.util.certificates import Certificates
 from cacheservice.v1.cache_pb2 import SetRequest
 from tests.certificates import Authority, settings_of

@@ -16,6 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cacheservice.rpc import acceptor
+from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.http2 import frames, protocol, server
 from cacheservice.rpc.http2.connection import MAX_TICKS
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
@@ -209,7 +210,7 @@ async def test_a_bounded_number_of_peers_is_outside_the_limit_until_they_call_as
 ) -> None:
     made, pool = (
         Echoes(limit=ConnectionLimit(5, (METHOD,), b"", peer_paths=(METHOD,))),
-        acceptor.ConnectionPool(),
+        ConnectionPool(),
     )
     stack.push_async_callback(made.close)
     made.share(pool)
@@ -417,7 +418,7 @@ async def test_a_connection_beyond_all_limits_is_told_of_its_rejection(stack: As
 
 
 async def test_lack_of_memory_rejects_idle_connections_but_no_peer(stack: AsyncExitStack) -> None:
-    made, pool = Echoes(limit=ConnectionLimit(100, (METHOD,), b"")), acceptor.ConnectionPool()
+    made, pool = Echoes(limit=ConnectionLimit(100, (METHOD,), b"")), ConnectionPool()
     stack.push_async_callback(made.close)
     made.share(pool)
     pool.resize(1)

@@ -18,6 +18,7 @@ import pytest
 import uvloop
 
 from cacheservice.rpc import acceptor
+from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.http2.dispatch import ConnectionLimit, reserve_of
 from cacheservice.rpc.http2.server import Server
 from cacheservice.rpc.tls import TlsTransport
@@ -192,7 +193,7 @@ def client_hello(certificates: Certificates) -> bytes:
 async def test_a_burst_does_not_displace_the_handshake_of_a_peer(
     encrypted: Any, tls: Tls, stack: AsyncExitStack
 ) -> None:
-    (made, port), pool = encrypted, acceptor.ConnectionPool()
+    (made, port), pool = encrypted, ConnectionPool()
     made.share(pool)
     pool.resize(1)
     await connected(stack, port, client_hello(Certificates(tls, is_node=True)))

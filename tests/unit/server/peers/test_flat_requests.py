@@ -28,6 +28,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.peer.v1.peer_pb2 import PeerServiceExchangeResponse
 from cacheservice.rpc.deadlines import clock_ms
+from cacheservice.rpc.server import MemoryBudget
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import MAX_AGE_MS
 from cacheservice.server.codecs.peer_rows import write_operations
@@ -107,7 +108,7 @@ async def test_a_write_is_refused_after_its_deadline_or_term(servers: list[NodeS
     request = ForwardRequest(Route(transport._headers, "n2", 0, ""), [Set(key, b"v")], 1, 60_000, False)
     late = request.to_flat(request.rows, clock_ms() - 1)
     assert late is not None
-    response = exchange.begin(late, exchange.open_stream(None))
+    response = exchange.open(None, exchange.begin, print, MemoryBudget()).begin(late)
     assert isinstance(response, bytes)
     assert "deadline" in PeerServiceExchangeResponse.FromString(response).error.message
     [refused] = await transport.forward("n2", [Set(key, b"v")], hops_left=1, term=1, **PATIENT)

@@ -1,0 +1,70 @@
+"""The messages of a usual Set are read and written as protobuf does."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cacheservice.driver.v1 import driver_pb2 as pb
+from cacheservice.errors import InvalidArgument
+from cacheservice.node.operations import NotStored, Set, SetResult
+from cacheservice.server.codecs import decode, encode
+
+BOUNDS = decode.Bounds(1 << 20, 2)
+SECONDS = st.floats() | st.floats(0, 100)
+USUAL = st.fixed_dictionaries(
+    {"key": st.text() | st.just("k" * 5_000)},
+    optional={
+        "value": st.binary() | st.just(bytes(20_000)),
+        "ttl_seconds": SECONDS,
+        "stale_seconds": SECONDS,
+        "load_seconds": SECONDS,
+        "lease_token": st.binary(max_size=70),
+    },
+)
+
+
+def fields_of(write: Set | None) -> dict[str, object] | None:
+    if write is None:
+        return None
+    values = {name: getattr(write, name) for name in dir(write) if not name.startswith("_")}
+    return {name: value for name, value in values.items() if not callable(value)}
+
+
+def by_protobuf(message: bytes) -> Set | None:
+    try:
+        return decode.set_(pb.SetRequest.FromString(message), BOUNDS)
+    except InvalidArgument:
+        return None
+
+
+@given(USUAL)
+def test_a_usual_write_is_decoded_unless_it_is_invalid(usual: Any) -> None:
+    message = pb.SetRequest(**usual).SerializeToString()
+    assert fields_of(decode.usual_set(message)) == fields_of(by_protobuf(message))
+
+
+@given(USUAL, st.binary(max_size=10), st.integers(0, 40))
+def test_other_bytes_are_left_to_protobuf_or_read_alike(usual: Any, other: bytes, at: int) -> None:
+    sent = pb.SetRequest(**usual).SerializeToString()
+    for message in (sent + other, sent + sent, sent[:at] + other, sent[:at] + other + sent[at + 1 :]):
+        if (write := decode.usual_set(message)) is not None:
+            assert fields_of(write) == fields_of(by_protobuf(message))
+
+
+def test_no_other_field_is_overlooked() -> None:
+    rare: dict[str, Any] = {"tags": ["t"], "attempt": {}, "upload": {}}
+    usual = {"key", "value", "ttl_seconds", "stale_seconds", "load_seconds", "lease_token"}
+    for name in set(pb.SetRequest.DESCRIPTOR.fields_by_name) - usual:
+        request = pb.SetRequest(key="k", **{name: rare.get(name, 1)})
+        assert decode.usual_set(request.SerializeToString()) is None, name
+
+
+@given(st.booleans(), st.integers(0, 2**64 - 1), st.integers(0, 200), st.none() | st.sampled_from(NotStored))
+def test_a_response_has_all_fields_of_its_result(
+    stored: bool, version: int, replicas: int, reason: NotStored | None
+) -> None:
+    result = SetResult(stored, version, replicas, reason)
+    assert encode.set_(result) == encode.rpc_response(result).SerializeToString()
