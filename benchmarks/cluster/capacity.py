@@ -23,7 +23,7 @@ highest rate of Poisson arrivals with a p99 under 5 ms; it rests on a few turns 
 The generator writes the protocols' bytes itself, because on one core any client library is slower than the
 servers; --libraries uses clients/go, grpc-go and go-redis instead. A wrong response ends the run.
 
-A second table has the CPU time of one worker's read, with the servers' background work. With `stubs`, it
+A second table has the CPU time of one worker's call, with the servers' background work. With `stubs`, it
 also has stubs-routed, and the real grpc-go: with default windows, static ones, and those at the primary.
 Idle systems disturb the generator, so with many nodes, measure the p99 of ours in a run of their own.
 """
@@ -241,11 +241,14 @@ def print_capacity(connect: Callable[..., Load], turns: Turns, *, latency: bool)
 
 
 def print_lone(turns: Turns) -> None:
-    print_header("A lone read, in µs", "servers", "caller", "servers' CPU", "caller's CPU", "median latency")
-    for (name, caller, _), own in turns.items():
+    columns = ("servers' CPU", "to the other build", "caller's CPU", "median latency")
+    print_header("A lone call, in µs", "servers", "caller", "mix", *columns)
+    for (name, caller, mix), own in turns.items():
         usual = middle(own)
         spent = f"{usual.caller_us:.0f}" if caller in GRPC_GO else ""
-        print_row(name, caller, f"{usual.servers_us:.0f}", spent, f"{1e3 * usual.p50_ms:.0f}")
+        to_other = ratios(own, turns.get(("other", caller, mix)), "servers_us")
+        cpu = f"{usual.servers_us:.0f}", f"{median(to_other):.2f}" if to_other else ""
+        print_row(name, caller, mix, *cpu, spent, f"{1e3 * usual.p50_ms:.0f}")
 
 
 def print_goals(saturated: Turns, lone: Turns) -> None:
@@ -255,11 +258,16 @@ def print_goals(saturated: Turns, lone: Turns) -> None:
     def cost(*callers: str, turns: Turns = lone, field: str = "servers_us") -> list[float]:
         return ratios(*(turns.get(("ours", caller, "reads")) for caller in callers), field)
 
+    def write_cost(turns: Turns) -> list[float]:
+        return ratios(*(turns.get((name, "stubs", "writes")) for name in ("ours", "other")), "servers_us")
+
     windows = ("grpc-go-static", "grpc-go")
     print_header("Goals", "ratio", "median", "range of the rounds", "goal")
     for name, found, goal in (
         ("traced reads a second, to the other build", builds("reads"), "≥ 2 beside 41b6bdbf"),
         ("traced writes a second, to the other build", builds("writes"), "≥ 1.4 beside 41b6bdbf"),
+        ("a write's cost, to the other build", write_cost(saturated), "≤ 0.75 beside 7002e142"),
+        ("a lone write's cost, to the other build", write_cost(lone), "≤ 0.75 beside 7002e142"),
         ("a read's cost, traced to untraced", cost("stubs", "stubs-untraced", turns=saturated), "≤ 1.3"),
         ("a lone read's cost, routed to any node", cost("stubs-routed", "stubs"), "≤ 0.6"),
         ("the same with grpc-go", cost("grpc-go-routed", "grpc-go-static"), "≤ 0.6"),
@@ -277,11 +285,12 @@ def compare(
         changes = {"Libraries": True} if options.libraries else {}
         return Load(systems[name], caller, generator, workers=workers, **changes)
 
-    saturated = take_turns(connect, sides, options.mixes.split(","), options)
+    mixes = options.mixes.split(",")
+    saturated = take_turns(connect, sides, mixes, options)
     print_capacity(connect, saturated, latency=not (options.no_latency or options.libraries))
     if ("ours", "stubs") in sides:
         sides = [*dict.fromkeys([*sides, *product(["ours"], ["stubs-routed", *GRPC_GO])])]
-    lone = take_turns(partial(connect, workers=1), sides, ["reads"], options)
+    lone = take_turns(partial(connect, workers=1), sides, [mix for mix in mixes if mix != "mixed"], options)
     print_lone(lone)
     print_goals(saturated, lone)
 
