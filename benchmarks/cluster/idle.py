@@ -1,9 +1,11 @@
 """What twelve idle nodes cost, beside another build and Valkey Cluster.
 
-    python -m benchmarks idle [OTHER/build/compiled] [--nodes 12] [--rounds 5] [--seconds 4]
+    python -m benchmarks idle [OTHER/build/compiled] [--nodes 12] [--seconds 90]
 
 All systems run at the same time, with TLS, rights and metrics, and hold a few entries. Valkey has as many
-primaries as we have nodes, and a replica for each. Printed are the medians of the rounds. Needs Linux.
+primaries as we have nodes, and a replica for each. Needs Linux.
+
+Our nodes renew their connections for gossip every 60 to 100 seconds, so a shorter time favours some build.
 """
 
 from __future__ import annotations
@@ -14,7 +16,6 @@ import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from statistics import median
 from tempfile import TemporaryDirectory
 
 from benchmarks.harness.go import ROOT
@@ -37,8 +38,7 @@ def main() -> None:
     )
     parser.add_argument("other", type=Path, nargs="?", help="the compiled build to compare with")
     parser.add_argument("--nodes", type=int, default=12)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=4)
+    parser.add_argument("--seconds", type=float, default=90)
     options = parser.parse_args()
     setting = Setting(nodes=options.nodes, tls=True, rules=True, metrics=True)
     builds = {"this build": ROOT, "the other build": options.other}
@@ -56,19 +56,13 @@ def main() -> None:
             system.fill()
         time.sleep(SETTLE_SECONDS)
         began, before = time.monotonic(), {side: wakeups(each) for side, each in systems.items()}
-        cores: dict[str, list[float]] = {side: [] for side in systems}
-        for _ in range(options.rounds):
-            measure_idle(list(systems.values()), options.seconds)
-            for side, system in systems.items():
-                cores[side].append(system.idle_cores)
+        measure_idle(list(systems.values()), options.seconds)
         columns = "percent of a core", "this build's ratio to it", "wake-ups a second of each process"
         print_header(f"{options.nodes} idle nodes", "system", *columns)
         for side, system in systems.items():
-            ratio = median(
-                ours / theirs for ours, theirs in zip(cores["this build"], cores[side], strict=True)
-            )
+            ratio = systems["this build"].idle_cores / system.idle_cores
             rate = (wakeups(system) - before[side]) / len(system.pids) / (time.monotonic() - began)
-            print_row(side, f"{100 * median(cores[side]):.1f}", f"{ratio:.2f}", f"{rate:.0f}")
+            print_row(side, f"{100 * system.idle_cores:.1f}", f"{ratio:.2f}", f"{rate:.0f}")
 
 
 if __name__ == "__main__":
