@@ -228,7 +228,7 @@ def test_temporary_replicas_keep_their_entries_through_a_restart_of_all_nodes() 
         await start(site, ["n2"], pause=30)
         await check(site, may_miss=[key for key in site.allowed if not key.startswith(("job:", "cart:"))])
 
-    on_site(story, 5)
+    on_site(story, 5, 2)
 
 
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 6))])
