@@ -43,6 +43,7 @@ class QueueDelayEstimator:
         """When the previous timer actually ran; equal to `_due_before` if there was none."""
         self._is_scheduled = False
         self._has_read = False
+        """Whether data was read since the timer was set."""
 
     def arrival_time(self) -> float:
         """Returns the estimated arrival time, on the monotonic clock, of data that is being read now."""
@@ -50,7 +51,8 @@ class QueueDelayEstimator:
         if not self._is_scheduled:
             self._due_before = self._ran = now
             self._schedule(now)
-        self._has_read = True
+        else:
+            self._has_read = True
         return min(now, self._due)
 
     def _schedule(self, now: float) -> None:
@@ -61,9 +63,10 @@ class QueueDelayEstimator:
 
     def _run(self) -> None:
         self._is_scheduled = False
-        if self._has_read:
-            self._due_before, self._ran = self._due, self._now()
-            self._schedule(self._ran)
+        now = self._now()
+        if self._has_read or now - self._due > TIMER_SECONDS:
+            self._due_before, self._ran = self._due, now
+            self._schedule(now)
 
     def since(self, arrived: float) -> float:
         """Returns how many seconds have passed since a result of `arrival_time`."""

@@ -44,8 +44,8 @@ _SERVED = {Served.NONE: pb.SERVED_NONE, Served.PARTLY: pb.SERVED_PARTLY, Served.
 
 def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], str] = str) -> Facts:
     """Collects the node's current state for `assess`. `name_of` names the node at a seed's address."""
-    ownership, agreement = node.ownership, node.agreement
-    own_disk = [node.node_id] if node.progress().has_failing_disk else []
+    ownership, agreement, progress = node.ownership, node.agreement, node.progress()
+    own_disk = [node.node_id] if progress.has_failing_disk else []
     kept = {name: part for name, part in node.shard.store.parts.items() if not part.evicts}
     origins = node.shard.loading.figures().origins
     return Facts(
@@ -68,7 +68,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
         slow_nodes=frozenset(node.proposer.slow_nodes | agreement.lateness.accused),
         silent_seeds=frozenset(map(name_of, agreement.seeds.silent)),
         is_flushing_after_merge=any(
-            not each.request and each.elapsed_ms < each.over_ms for each in node.progress().flushes
+            not each.request and each.elapsed_ms < each.over_ms for each in progress.flushes
         ),
         nearly_full=frozenset(
             name for name, part in kept.items() if part.bytes > NEARLY_FULL * part.write_limit
@@ -171,7 +171,7 @@ class NodeStatus:
                 _log_changes(logged, found, {*self._node.agreement.unreachable, *self._node.peers.view.dead})
                 logged = found
             scheduler = self._node.scheduler
-            await (scheduler.tick if any(self._assessed.outages.values()) else scheduler.next_round)(
+            await (scheduler.ticker.tick if any(self._assessed.outages.values()) else scheduler.next_round)(
                 HEARTBEAT_MS
             )
 

@@ -4,7 +4,7 @@ A job is a kind of work, such as expiry or a handoff. It divides itself into ste
 `Scheduler.pause` before each. A slice is the time for which steps run one after another. However many jobs
 there are, one iteration of the loop has at most one slice. See docs/design/latency.md.
 
-Periodic work waits for `Scheduler.tick` or `Scheduler.next_round`, so that it wakes the process together.
+Periodic work uses `Scheduler.ticker` or `Scheduler.next_round`, so that it wakes the process together.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from dataclasses import dataclass
 from typing import Any, Final
+
+from cacheservice.util.ticker import Ticker
 
 SLICE_NS: Final = 200_000
 """CPU time after which no further step begins in a slice. A busy loop has longer slices; see BUSY_RATIO."""
@@ -52,6 +54,7 @@ class Scheduler:
         """The counters of each job. Jobs are named by constants, so there are only a few."""
         self.on_long_step: Callable[[str, int], None] = lambda _job, _cpu_ns: None
         """Gets the job and the CPU time of each step that has taken LONG_STEP_NS or more."""
+        self.ticker = Ticker()
         self._cpu_ns = cpu_ns
         self._queues: dict[str, deque[Callable[[], None]]] = {}
         """The steps that wait, by job; the job whose turn is next comes first."""
@@ -65,26 +68,12 @@ class Scheduler:
         """The job whose step is running; "" outside a slice."""
         self._step_began = 0
         self._slice_ends = 0
-        self._first_tick: float | None = None
         self._rest: asyncio.Event | None = None
         """While upkeep rests, what it waits for."""
 
-    def next_tick(self, period_ms: int) -> float:
-        """Returns the loop's time at the next multiple of the period. All periods count from one moment."""
-        now = asyncio.get_running_loop().time()
-        if self._first_tick is None:
-            self._first_tick = now
-        # A timer may fire a millisecond early.
-        ticks = (round((now - self._first_tick) * 1_000) + 1) // period_ms + 1
-        return self._first_tick + ticks * period_ms / 1_000
-
-    async def tick(self, period_ms: int) -> None:
-        """Waits for `next_tick`."""
-        await asyncio.sleep(self.next_tick(period_ms) - asyncio.get_running_loop().time())
-
     async def next_round(self, period_ms: int = ROUND_MS) -> None:
         """Waits until upkeep is due again: for the next tick, or while it rests, for `wake`."""
-        await (self.tick(period_ms) if self._rest is None else self._rest.wait())
+        await (self.ticker.tick(period_ms) if self._rest is None else self._rest.wait())
 
     def rest(self) -> None:
         self._rest = self._rest or asyncio.Event()

@@ -257,7 +257,7 @@ def test_no_value_returns_if_the_lists_are_incomplete(event: str) -> None:
             status = (agreement := site.node("n1").agreement).status
 
             def old_status(known_term: int = -1) -> Status:
-                return replace(status(known_term), lists_after_drain=False)
+                return status(known_term)._replace(lists_after_drain=False)
 
             agreement.status = old_status  # type: ignore[method-assign]
         await stop(site, ["n2", "n3"])

@@ -56,6 +56,7 @@ class RedisListener(Acceptor):
         refused: RefusedHandshakes,
     ) -> None:
         super().__init__(tls, scheduler, refused)
+        self._ticker = scheduler.ticker
         self._settings = settings
         self._stats = stats
         stats.refusals.local_names = LOCAL_NAMES
@@ -115,7 +116,7 @@ class RedisListener(Acceptor):
 
     async def _tick(self) -> None:
         while True:
-            await asyncio.sleep(1)
+            await self._ticker.tick(1_000)
             if self.port.passwords is not None:
                 self.port.passwords.reload_if_changed()
             self.clients.tick()

@@ -48,6 +48,7 @@ from cacheservice.node.cluster.configuration import (
     Status,
     Step,
     Vote,
+    only_term,
 )
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
@@ -288,6 +289,8 @@ class Agreement:
 
     async def handle(self, sender: str, message: Message) -> Status:
         """Responds to a message. The status shows whether this node has promised or accepted."""
+        if message.step is Step.PING:
+            return self.handle_ping(sender, message)
         self.commit(message.term)
         if message.step is Step.PREPARE and message.ballot > self._vote.promised:
             self._vote = self._vote._replace(promised=message.ballot)
@@ -300,13 +303,20 @@ class Agreement:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.links.timeout_ms / 2_000):
                     await self._replication.finish_writes(message.participants)
-        elif message.step is Step.ACCEPT:
-            if self._vote.accepted.term < message.proposal.term == self._vote.promised:
-                self._vote = Vote(message.proposal.term, message.proposal)
-                self._ownership.expect(message.proposal, message.proposal.joined(self._node_id, self.process))
-                self.on_vote()
-                await self._save()
-        elif sender in self.unreachable or message.term > self._ownership.term:
+        elif (
+            message.step is Step.ACCEPT
+            and self._vote.accepted.term < message.proposal.term == self._vote.promised
+        ):
+            self._vote = Vote(message.proposal.term, message.proposal)
+            self._ownership.expect(message.proposal, message.proposal.joined(self._node_id, self.process))
+            self.on_vote()
+            await self._save()
+        return self.status(message.known_term)
+
+    def handle_ping(self, sender: str, message: Message) -> Status:
+        """The part of `handle` that never waits."""
+        self.commit(message.term)
+        if sender in self.unreachable or message.term > self._ownership.term:
             if message.term > self._ownership.term and sender in self._ownership.configuration.members:
                 self._ownership.end_lease()
             self.links.ping(sender)
@@ -323,7 +333,7 @@ class Agreement:
         floor = vote.accepted.first_version
         is_waiting = self._clock.now_ms() < self.recovered.awaited_until
         if vote.accepted.term == known_term:
-            vote = vote._replace(accepted=Configuration(known_term))
+            vote = Vote(vote.promised, only_term(known_term), vote.is_committed)
         return Status(
             self.process,
             self.disk,
@@ -520,14 +530,13 @@ class Agreement:
 
     def known_nodes(self) -> set[str]:
         """Returns the other nodes that hold keys or have a vote."""
-        known = set(self._peers.view.active)
+        known = {node_id for node_id, _ in self.voters()} | self._peers.view.active
         if not self._ownership.term:  # Starting nodes may be founding a cluster before gossip says so.
             known |= self._peers.view.starting
-        return known.union(node_id for node_id, _ in self.voters()) - {self._node_id}
+        return known - {self._node_id}
 
-    def voters(self) -> set[tuple[str, int]]:
-        known = self._vote.accepted, self._ownership.configuration
-        return {voter for each in known for placed in each.placements.values() for voter in placed.voters[-1]}
+    def voters(self) -> frozenset[tuple[str, int]]:
+        return self._vote.accepted.voters | self._ownership.configuration.voters
 
     def missed_quorum(self) -> None:
         self.has_quorum = False

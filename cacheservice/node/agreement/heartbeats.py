@@ -14,7 +14,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, QUORUM_RETRY_TICKS
-from cacheservice.util.scheduler import Scheduler
+from cacheservice.util.ticker import Ticker
 
 _log = logging.getLogger(__name__)
 
@@ -26,7 +26,7 @@ class Heartbeats:
         self,
         agreement: Agreement,
         clock: Clock,
-        scheduler: Scheduler,
+        ticker: Ticker,
         peers: Peers,
         ownership: Ownership,
         on_heartbeat: Callable[[], None],
@@ -35,7 +35,7 @@ class Heartbeats:
         self._lateness = agreement.lateness
         self._turns = agreement.turns
         self._clock = clock
-        self._scheduler = scheduler
+        self._ticker = ticker
         self._peers = peers
         self._ownership = ownership
         self._on_heartbeat = on_heartbeat
@@ -49,22 +49,21 @@ class Heartbeats:
         self._lateness.term_began({node_id: record.process for node_id, record in current.records.items()})
 
     async def run(self) -> None:
-        now = asyncio.get_running_loop().time
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch_for_stalls())
-            due = now()
-            for tick in count():
-                late, due = now() - due, self._scheduler.next_tick(HEARTBEAT_MS)
-                self._tick(tick, round(late * 1_000))
-                await asyncio.sleep(due - now())
+        ticker, ticks = self._ticker, count(1)
+        self._watch_for_stalls()
+        self._tick(0, 0)
+        watching = ticker.repeat(self._ownership.max_stall_ms // 2, self._watch_for_stalls)
+        beating = ticker.repeat(HEARTBEAT_MS, lambda: self._tick(next(ticks), ticker.late_ms))
+        try:
+            await asyncio.gather(watching, beating)
+        finally:
+            watching.cancel()
+            beating.cancel()
 
-    async def _watch_for_stalls(self) -> None:
+    def _watch_for_stalls(self) -> None:
         """Shows `Ownership.is_serving` that this process runs, and regains the read lease after a stall."""
-        ownership = self._ownership
-        while True:
-            if not ownership.is_serving() and ownership.resumed_at:
-                self._ask_for_confirmations()
-            await self._scheduler.tick(ownership.max_stall_ms // 2)
+        if not self._ownership.is_serving() and self._ownership.resumed_at:
+            self._ask_for_confirmations()
 
     def _ask_for_confirmations(self) -> None:
         """Pings two more members, as each confirmation does again until there is a majority.
@@ -96,9 +95,9 @@ class Heartbeats:
         agreement, current = self._agreement, self._ownership.configuration
         agreement.links.keep_only(known)
         agreement.reports.keep_only(known, current.members)
-        away = {(node_id, each.disk) for node_id, each in current.away.items()}
-        for voter in self._peers.lifelines.keys() - agreement.voters() - away:
-            del self._peers.lifelines[voter]
+        if others := self._peers.lifelines.keys() - agreement.voters():
+            for voter in others - {(node_id, each.disk) for node_id, each in current.away.items()}:
+                del self._peers.lifelines[voter]
 
     def _retry(self, tick: int, known: set[str]) -> None:
         agreement, current = self._agreement, self._ownership.configuration
@@ -118,17 +117,16 @@ class Heartbeats:
     def _judge_work(self, now: int, *, has_stalled: bool) -> None:
         """Ends a heartbeat for `Lateness`, and asks for a review if the accused nodes have changed."""
         current, accused = self._ownership.configuration, self._lateness.accused
-        records = current.records
-        members = {node_id: record.process for node_id, record in records.items() if record.joined}
+        records, members = current.records, current.processes
         if has_stalled or not members.keys().isdisjoint(self._peers.unreachable):
             self._lateness.excuse_all()
         for node_id in members if current.is_moving else ():
             if not current.volatile.is_present(node_id, records):
                 self._lateness.excuse_warming(node_id)
         self._lateness.tick(members, now)
-        for node_id in sorted(self._lateness.accused - accused):
-            _log.warning("%s keeps holding up writes; check its network, processor and disk", node_id)
         if self._lateness.accused != accused:
+            for node_id in sorted(self._lateness.accused - accused):
+                _log.warning("%s keeps holding up writes; check its network, processor and disk", node_id)
             self._turns.request()
 
 

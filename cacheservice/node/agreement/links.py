@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Protocol
 
 from cacheservice.clock import Clock
@@ -69,7 +68,8 @@ class Links:
     def keep_only(self, known: set[str]) -> None:
         for node_id in self._unreachable.keys() - known:
             del self._unreachable[node_id]
-        self._responded_at = {each: time for each, time in self._responded_at.items() if each in known}
+        for node_id in self._responded_at.keys() - known:
+            del self._responded_at[node_id]
 
     def has_responded(self, node_id: str, since: int) -> bool:
         return self._responded_at.get(node_id, -INFINITE_MS) >= since
@@ -151,7 +151,7 @@ class Links:
             self._round_trip_ms += (min(took_ms, READ_LEASE_MS) - self._round_trip_ms) // 8
         known = message.proposal if message.step is Step.ACCEPT else known
         if status.vote.accepted.term == known.term:
-            status = replace(status, vote=status.vote._replace(accepted=known))
+            status = status._replace(vote=status.vote._replace(accepted=known))
         if node_id != self._node_id:
             self._responder.learn(node_id, status, sent_at)
         return status

@@ -179,7 +179,7 @@ class Proposer:
             met = participants | (starting - set(self._seeds.initial_pods if is_durable else ()))
             await self._seeds.check(self._agreement.status(), met, Configuration())
             if is_durable and self._seeds.silent:
-                statuses |= {each: replace(status, ring_member=None) for each, status in statuses.items()}
+                statuses |= {each: status._replace(ring_member=None) for each, status in statuses.items()}
 
     async def _propose(self, survey: Survey, participants: frozenset[str], ballot: int) -> bool:
         """Proposes the term `ballot` in two phases, PREPARE and ACCEPT; returns whether it is committed."""

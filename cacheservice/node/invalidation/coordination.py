@@ -149,7 +149,7 @@ class Invalidations:
         forward_timeout_ms: int,
     ) -> None:
         self.sender = RangeTombstoneSender(
-            shard.range_tombstones, clock, scheduler, transport, peers, ownership, agreement
+            shard.range_tombstones, clock, transport, peers, ownership, agreement
         )
         self.catch_up = CatchUp(
             node_id,
@@ -713,8 +713,8 @@ class Invalidations:
             group.create_task(self.catch_up.run(self._forward_timeout_ms, on_fetched))
             await self.sender.run(self._forward_timeout_ms, self._hints.record_gap)
 
-    def expire(self) -> None:
-        """Must be called often."""
+    def on_heartbeat(self) -> None:
+        self.sender.on_heartbeat()
         self._shard.source_versions.announcements.prune()
         if not self._may_have_other_side():
             self._shard.source_versions.split_ended()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import reduce
 from typing import NamedTuple
@@ -22,10 +22,8 @@ from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
-from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.cluster.transport import BroadcastHeader, PeerUnreachable, Transport
 from cacheservice.node.tombstones.tombstones import Applied, RangeTombstone, RangeTombstones
-from cacheservice.util.scheduler import Scheduler
 
 TOMBSTONES_PER_REQUEST = 1_000
 MAX_RECEIPTS = 16
@@ -91,7 +89,6 @@ class RangeTombstoneSender:
         self,
         table: RangeTombstones,
         clock: Clock,
-        scheduler: Scheduler,
         transport: Transport,
         peers: Peers,
         ownership: Ownership,
@@ -99,7 +96,6 @@ class RangeTombstoneSender:
     ) -> None:
         self._table = table
         self._clock = clock
-        self._scheduler = scheduler
         self._transport = transport
         self._peers = peers
         self._ownership = ownership
@@ -250,9 +246,12 @@ class RangeTombstoneSender:
                 self._agreement.reconsider()
             if self._untold:
                 await self._tell_settled(timeout_ms)
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(self._scheduler.next_tick(HEARTBEAT_MS)):
-                    await self._has_work.wait()
+            await self._has_work.wait()
+
+    def on_heartbeat(self) -> None:
+        """Has `run` attend to whatever is unsettled."""
+        if self._receipts or self._for_relay or self._backlog or self._untold:
+            self._has_work.set()
 
     async def _pass_on(self, span: Span, timeout_ms: int) -> None:
         """Sends rows to the relay. They stay this node's concern until that has settled them."""

@@ -124,6 +124,7 @@ class Subscriptions:
         self._links: dict[str, OwnerSession] = {}
         self._failed_over: dict[Feed, None] = {}
         """Topics that are not subscribed at their primary."""
+        self._has_failed_over = asyncio.Event()
         self.count = 0
         """Number of subscribers."""
 
@@ -223,6 +224,7 @@ class Subscriptions:
             self._failed_over.pop(feed, None)
         else:
             self._failed_over[feed] = None
+            self._has_failed_over.set()
         if feed.link is not None and feed.link.owner == owner:
             return
         self._unlink(feed)
@@ -317,6 +319,9 @@ class Subscriptions:
     async def _run_failback(self) -> None:
         """Moves topics back to their primary when it responds again."""
         while True:
+            if not self._failed_over:
+                self._has_failed_over.clear()
+                await self._has_failed_over.wait()
             await asyncio.sleep(RENEW_MS / 1_000)
             by_primary: dict[str, list[Feed]] = {}
             for feed in self._failed_over:

@@ -32,7 +32,7 @@ from cacheservice.store import Store
 from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import Steps, chunks
 
-PAUSE_SECONDS = 1.0
+PERIOD_MS = 1_000
 READ_KEYS_PER_SECOND = 5_000
 """Rate at which replicas learn of the keys that were read. Each eviction here allows one more key."""
 SWEPT_KEYS_PER_SECOND = 500
@@ -110,7 +110,7 @@ class AntiEntropy:
     async def _keep_following_reads(self) -> None:
         dropped, was_needed = 0, False
         while True:
-            await asyncio.sleep(PAUSE_SECONDS)
+            await self._scheduler.ticker.tick(PERIOD_MS)
             is_needed = dropped != self.dropped() or any(self.under_replicated.values())
             dropped = self.dropped()
             if self._take_replica_reads() or (is_needed and was_needed):
@@ -158,7 +158,7 @@ class AntiEntropy:
     async def _keep_sweeping(self) -> None:
         pause_until = 0
         while True:
-            await asyncio.sleep(PAUSE_SECONDS)
+            await self._scheduler.ticker.tick(PERIOD_MS)
             handoff, now = self._ownership.configuration.full_handoff, self._clock.now_ms()
             has_moved = self._has_moved()
             if has_moved or (now >= pause_until and (self.may_lack_copies() or self._refusals.lacks_room)):
@@ -230,7 +230,7 @@ class AntiEntropy:
         while True:  # In a large cluster, no term lasts for a whole sweep.
             self._check(handoff)
             if not (are_read or self._ownership.configuration.is_whole):  # It would overlook missing copies.
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(PERIOD_MS / 1_000)
                 continue
             term = self._ownership.term
             try:

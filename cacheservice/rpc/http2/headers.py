@@ -77,7 +77,7 @@ def request_headers(path: str, authority: str, *, is_tls: bool) -> list[tuple[st
     ]
 
 
-@lru_cache(maxsize=1_024)  # Gossip makes a stub for each message.
+@lru_cache(maxsize=1_024)  # Gossip needs one for each message.
 def request_head(path: str, authority: str, *, is_tls: bool) -> bytes:
     """Returns the encoded headers of a request, which can be used for any number of calls."""
     return _SMALLEST_TABLE + encode_headers(request_headers(path, authority, is_tls=is_tls))

@@ -17,6 +17,7 @@ from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.sockets import descriptor_of, write_now
 from cacheservice.rpc.tls import TlsTransport, drop_if_abandoned, write_in_pieces
 from cacheservice.util.certificates import names_in
+from cacheservice.util.ticker import TimerSlack
 
 _log = logging.getLogger(__name__)
 
@@ -39,6 +40,9 @@ old connection.
 """
 AGE_JITTER_SECONDS = 30
 """Range of the jitter on MAX_AGE_SECONDS, so that clients do not all reconnect together."""
+
+_CHECKS: Final = TimerSlack()
+"""A node has eight connections with each other one, and should not wake for the keepalive of each."""
 
 _HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
 """The call that gRPC itself keeps open on each connection if the service config has health checks."""
@@ -477,5 +481,7 @@ class Http2Protocol(asyncio.Protocol):
         self._is_suspect = False
         self._awaits_ping_ack = not self._has_received
         self._has_received = False
-        seconds = PING_TIMEOUT_SECONDS if self._awaits_ping_ack else KEEPALIVE_SECONDS
+        seconds = PING_TIMEOUT_SECONDS
+        if not self._awaits_ping_ack:
+            seconds = _CHECKS.delay(self._loop.time(), KEEPALIVE_SECONDS)
         self._timer = self._loop.call_later(seconds, self._keepalive)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
 from collections.abc import Callable
 
 from cacheservice.rpc.server import CallCheck
 from cacheservice.server.auth.access import Access
+from cacheservice.util.ticker import Ticker
 
 RELOAD_SECONDS = 1.0
 """Interval at which the file is checked for changes."""
@@ -17,7 +17,7 @@ REVOCATION_GRACE_SECONDS = 5.0
 
 
 async def watch_access_file(
-    access: Access, end_calls: Callable[[CallCheck], None], end_refused: Callable[[], None]
+    access: Access, ticker: Ticker, end_calls: Callable[[CallCheck], None], end_refused: Callable[[], None]
 ) -> None:
     """Reloads the file whenever it changes; never returns.
 
@@ -26,7 +26,7 @@ async def watch_access_file(
     """
     grace_ends = math.inf
     while True:
-        await asyncio.sleep(RELOAD_SECONDS)
+        await ticker.tick(round(RELOAD_SECONDS * 1_000))
         if access.reload():
             end_calls(access.check_open_call)
             end_refused()

@@ -39,7 +39,10 @@ _PHASES = {
 }
 
 
+# Senders, views and rumours mostly repeat records that this node has converted before.
+@lru_cache(maxsize=1_024)
 def member_to_proto(member: Member) -> peer_pb2.Member:
+    """Encodes a member. The result is shared, and must not be changed."""
     return peer_pb2.Member(
         node_id=member.node_id,
         address=member.address,
@@ -73,10 +76,14 @@ def described_member(member: Member, reason: str = "") -> cluster_pb2.Member:
 
 def member_from_proto(member: peer_pb2.Member) -> Member:
     """Decodes a member. Raises InvalidArgument if a field is missing or exceeds its limit."""
-    if not _is_valid(member):
+    if (decoded := _decoded(member)) is None:
         raise InvalidArgument.of(
             "member", "a node id, an address, a state, a phase and counters", repr(str(member))
         )
+    return decoded
+
+
+def _member(member: peer_pb2.Member) -> Member:
     return Member(
         member.node_id,
         member.address,
@@ -99,14 +106,10 @@ def member_from_proto(member: peer_pb2.Member) -> Member:
     )
 
 
-# Views and rumours mostly repeat records that this node has converted before.
-_encoded = lru_cache(maxsize=1_024)(member_to_proto)
-
-
 @lru_cache(maxsize=1_024)
 def _parsed(data: bytes) -> Member | None:
     member = peer_pb2.Member.FromString(data)
-    return member_from_proto(member) if _is_valid(member) else None
+    return _member(member) if _is_valid(member) else None
 
 
 def _decoded(member: peer_pb2.Member) -> Member | None:
@@ -129,7 +132,7 @@ def message_to_proto(message: gossip.Message) -> peer_pb2.GossipMessage:
             proto.ping_request.node_id = node_id
             proto.ping_request.address = address
         case gossip.Sync(members, reply_wanted):
-            proto.sync.members.extend(map(_encoded, members))
+            proto.sync.members.extend(map(member_to_proto, members))
             proto.sync.reply_wanted = reply_wanted
         case None:
             pass
@@ -165,7 +168,7 @@ def message_from_proto(proto: peer_pb2.GossipMessage) -> gossip.Message:
 
 @lru_cache(maxsize=1_024)
 def _rumour_to_proto(rumour: gossip.Rumour) -> peer_pb2.Rumour:
-    return peer_pb2.Rumour(member=_encoded(rumour.member), accusers=sorted(rumour.accusers))
+    return peer_pb2.Rumour(member=member_to_proto(rumour.member), accusers=sorted(rumour.accusers))
 
 
 def _rumours(rumours: Iterable[peer_pb2.Rumour]) -> Iterable[gossip.Rumour]:

@@ -23,7 +23,7 @@ from cacheservice.rpc.server import (
     remaining_ms,
 )
 from cacheservice.server.auth.access import Access
-from cacheservice.server.codecs import columns, configuration, decode, replication
+from cacheservice.server.codecs import columns, decode, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.control.peer_exchange import Call, IncomingStream, PeerExchange
@@ -87,7 +87,7 @@ class PeerServicer:
             "invalidate": Call(exchange.in_task(self._invalidate)),
             "missed": Call(exchange.in_task(self._missed)),
             "offer": Call(exchange.in_task(self._offer)),
-            "agree": Call(exchange.in_task(self._agree)),
+            "agree": Call(exchange.agree),
             "regions": Call(exchange.in_task(partial(regions, exchange.replica_bounds))),
             "scripts": Call(exchange.in_task(self._scripts)),
         }
@@ -103,7 +103,7 @@ class PeerServicer:
         check_sender = partial(self._access.check_sender, context) if self._access.has_rules else None
         return self._exchange.open(check_sender, self._begin, self._on_slow, self._budget)
 
-    async def Gossip(self, request: peer_pb2.GossipRequest, context: Context) -> peer_pb2.GossipResponse:
+    def Gossip(self, request: peer_pb2.GossipRequest, context: Context) -> peer_pb2.GossipResponse:
         self._access.check_sender(context, request.sender.node_id)
         return self._gossip.receive(request)
 
@@ -118,11 +118,6 @@ class PeerServicer:
         current = partial(agreement.has_gone_on_without, observer, request.process)
         await self._lifelines.stream(current, send)
         await send(current())
-
-    async def _agree(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
-        message = configuration.message_from_proto(request.agree)
-        status = await self._node.agreement.handle(request.header.from_node, message)
-        return _Response(agree=configuration.status_to_proto(status))
 
     async def _held(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         asked = request.held

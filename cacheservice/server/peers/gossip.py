@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextvars import copy_context
 from typing import assert_never
 
 from cacheservice.clock import Clock
@@ -38,7 +39,7 @@ from cacheservice.membership.messages import (
     Timer,
 )
 from cacheservice.peer.v1 import peer_pb2
-from cacheservice.rpc.channel import CallFailed, Channel, ConnectFailed, stub
+from cacheservice.rpc.channel import CallFailed, Channel, ConnectFailed
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.pod_names import PodNames
@@ -103,14 +104,16 @@ def _advice(error: CacheServiceError) -> str:
 
 _log = logging.getLogger(__name__)
 
+_PATH = f"/{peer_pb2.DESCRIPTOR.services_by_name['PeerService'].full_name}/Gossip"
 _SEND_TIMEOUT_SECONDS = 1.0
+_RETRY_MS = 1_000
 _MAX_SENDS = 256
 _MAX_SEED_ERRORS = 100
 _ANNOUNCEMENT_SECONDS = 1.0
 
 
 class Gossip:
-    """Runs the membership protocol, with a task for its timer, one for the seeds, and one for each message.
+    """Runs the membership protocol, with a timer, a task for the seeds, and one for each message.
 
     `on_change` is called after each change of the members. `on_name_taken` gets the address of a running
     process that holds this node's node_id, so that this one must stop. If more than _MAX_SENDS messages
@@ -143,7 +146,10 @@ class Gossip:
         """Seeds at which this node has reached itself, such as its address of the other IP family."""
         self._sends: set[asyncio.Task[None]] = set()
         self._loops: list[asyncio.Task[None]] = []
-        self._wake = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        """Set between `start` and `stop`."""
+        self._timer_at = 0
+        self._context = copy_context()
         self._changed = asyncio.Event()
         self._acknowledged = asyncio.Event()
 
@@ -152,8 +158,8 @@ class Gossip:
         return self._core.members
 
     def start(self) -> None:
-        loops = {"gossip": self._run_timer, "seeds": self._seeds.watch}
-        self._loops = [asyncio.create_task(supervise(name, work)) for name, work in loops.items()]
+        self._set_timer(self._core.next_timer())
+        self._loops = [asyncio.create_task(supervise("seeds", self._seeds.watch))]
 
     def describe_seed_errors(self) -> str:
         """Describes why the seeds did not respond, for the log."""
@@ -296,24 +302,24 @@ class Gossip:
         await self._announce(Leave(final))
 
     async def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         tasks = [*self._loops, *self._sends]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _run_timer(self) -> None:
-        while True:
-            self._wake.clear()
-            wait_ms = self._core.next_timer() - self._clock.now_ms()
-            if wait_ms > 0:
-                try:
-                    async with asyncio.timeout(wait_ms / 1_000):
-                        await self._wake.wait()
-                except TimeoutError:
-                    pass
-                else:
-                    continue
-            self._handle(Timer())
+    def _set_timer(self, due: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        seconds, self._timer_at = max(0, due - self._clock.now_ms()) / 1_000, due
+        # Any request may move the timer, and its trace must not pass to the messages.
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._on_timer, context=self._context)
+
+    def _on_timer(self) -> None:
+        self._set_timer(self._clock.now_ms() + _RETRY_MS)  # In case of a bug.
+        self._handle(Timer())
 
     def _check_protocol(self, request: peer_pb2.GossipRequest) -> None:
         """Rejects a node whose version is too old for this one, or too new."""
@@ -372,7 +378,8 @@ class Gossip:
             self._forget_reasons()
             self._on_change()
             self._changed.set()
-        self._wake.set()
+        if self._timer is not None and (due := self._core.next_timer()) != self._timer_at:
+            self._set_timer(due)
         self._acknowledged.set()
 
     def _forget_reasons(self) -> None:
@@ -425,9 +432,9 @@ class Gossip:
         if not self._channels.is_node(names, request.to_node or None):  # A seed's id is not known yet.
             raise NodeIdMismatch(f"{certificate}, not for node {request.to_node!r}")
         left = max(0.001, _SEND_TIMEOUT_SECONDS - (self._clock.now_ms() - began) / 1_000)
-        peer = stub(channel, peer_pb2.DESCRIPTOR, "PeerService")
+        call = channel.unary_unary(_PATH, type(request).SerializeToString, peer_pb2.GossipResponse.FromString)
         try:
-            response: peer_pb2.GossipResponse = await peer.Gossip(request, timeout=left)
+            response = await call(request, timeout=left)
         except CallFailed as failure:
             if _is_unimplemented(failure) and not await _is_stranger(channel):
                 raise ProtocolMismatch("it has another version of the protocol between nodes") from None

@@ -306,7 +306,7 @@ class RequestBatcher:
         return [*(each for batch in self._in_flight.values() for each in batch), *self._pending]
 
     def submit(self, request: PeerRequest) -> None:
-        """Queues the request for a batch. Sends it at once if it has one row and the stream has been idle.
+        """Queues the request for a batch. Sends it at once on an idle stream, unless it has several rows.
 
         It fails with StreamEnded if the stream ends first, with TimeoutError after its timeout_ms, or with
         the error in the peer's response.
@@ -322,7 +322,7 @@ class RequestBatcher:
         self._expire_by(request.deadline)
         # The first request of a burst also finds the stream idle, so the previous one must have, too.
         is_idle = not (self._pending or self._in_flight)
-        is_alone = is_idle and self._was_idle and len(request.rows) == 1
+        is_alone = is_idle and self._was_idle and len(request.rows) <= 1
         self._was_idle = is_idle
         if is_alone and call is not None and not call.stream.is_blocked:
             self._send_message([request], call, now, True)
@@ -332,10 +332,14 @@ class RequestBatcher:
 
     def _expire_by(self, deadline: float) -> None:
         if deadline < self._expires_at:
-            if self._expiry is not None:
-                self._expiry.cancel()
+            self._cancel_expiry()
             self._expires_at = deadline
             self._expiry = self._loop.call_at(deadline, self._expire)
+
+    def _cancel_expiry(self) -> None:
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry, self._expires_at = None, inf
 
     def _expire(self) -> None:
         """Fails the requests that have timed out."""
@@ -554,6 +558,8 @@ class RequestBatcher:
         if self._max_rows < MAX_COMBINED:
             self._max_rows = min(2 * self._max_rows, MAX_COMBINED)
         self._silent_since = self._loop.time() if self._in_flight else inf
+        if requests and not (requests[0].kind or self._in_flight or self._pending):
+            self._cancel_expiry()  # Such requests are rare, so the timer would wake the process for each.
         if self._call is not None:
             self._call.clock.observe(clock_ms)
         return requests

@@ -72,6 +72,8 @@ class Seeds:
         while True:
             await self._resolve(name)
             self._notify()
+            if self._found.get(name) == {name}:
+                await asyncio.Event().wait()  # It is an address.
             await asyncio.sleep(_INTERVAL_SECONDS * random.uniform(0.7, 1.3))
 
     def _notify(self) -> None:

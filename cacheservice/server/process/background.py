@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 _RESTART_SECONDS: Final = 1.0
 _LOOK_MS: Final = 2 * ROUND_MS
-_QUIET_MS: Final = 1_000
+_QUIET_SECONDS: Final = 1.0
 _BUSY_SECONDS: Final = 0.01
 
 
@@ -44,21 +44,25 @@ async def rest_while_idle(state: Callable[[], object], scheduler: Scheduler, clo
 
     `state` must change with whatever makes urgent work for upkeep, such as writes and connections.
     """
-    loop, seen, rests_at = asyncio.get_running_loop(), None, 0
-    try:
-        while True:
-            second = clock.now_ms() // TICK_MS
-            until_expiry = (TICK_MS - clock.now_ms() % TICK_MS + 1) / 1_000
-            await asyncio.sleep(min(scheduler.next_tick(_LOOK_MS) - loop.time(), until_expiry))
-            now = clock.now_ms()
-            if seen != (seen := state()):
-                rests_at = now + _QUIET_MS
-            if now < rests_at or now // TICK_MS != second:
-                scheduler.wake()
-            if now >= rests_at:
+
+    def has_changed() -> bool:
+        return state() != seen
+
+    while True:
+        seen = state()
+        await asyncio.sleep(_QUIET_SECONDS)
+        if has_changed():
+            continue
+        change = scheduler.ticker.repeat(_LOOK_MS, has_changed)
+        try:
+            while not change.done():
                 scheduler.rest()
-    finally:
-        scheduler.wake()
+                await asyncio.wait((change,), timeout=(TICK_MS - clock.now_ms() % TICK_MS + 1) / 1_000)
+                scheduler.wake()
+            change.result()
+        finally:
+            change.cancel()
+            scheduler.wake()
 
 
 async def maintain_store(shard: Shard, scheduler: Scheduler, clock: Clock, budgets: Budgets) -> None:
@@ -82,14 +86,14 @@ async def maintain_store(shard: Shard, scheduler: Scheduler, clock: Clock, budge
         ("verification", partial(now, shard.verifier.maintain)),
     ]
     while True:
-        busy, until = chores, clock.now_ms() + ROUND_MS
-        while busy and clock.now_ms() < until:
+        busy, began = chores, clock.now_ms()
+        while busy and clock.now_ms() < began + ROUND_MS:
             tried, busy = busy, []
             for job, step in tried:
                 await scheduler.pause(job)
                 if step():
                     busy.append((job, step))
-        if not busy:
+        if not busy and clock.now_ms() // TICK_MS == began // TICK_MS:  # Otherwise more may have expired.
             await scheduler.next_round()
 
 

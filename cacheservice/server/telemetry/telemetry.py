@@ -34,7 +34,7 @@ from cacheservice.server.telemetry.otlp import MetricsPusher, exporter_of_enviro
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.server.telemetry.series import Series
 from cacheservice.server.telemetry.slow_calls import SlowCalls
-from cacheservice.server.telemetry.timing import BeginBatch, LoopDelay, TimedBatches, timed, with_slow_log
+from cacheservice.server.telemetry.timing import BeginBatch, TimedBatches, timed, with_slow_log
 from cacheservice.server.telemetry.tracing import Tracing
 from cacheservice.telemetry.otel import SCOPE
 from cacheservice.util.certificates import Certificates
@@ -44,6 +44,8 @@ from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 
 VERSION = version("cacheservice")
 """Read once, because parsing the package's metadata takes milliseconds."""
+DELAY_MS = 100
+"""Interval at which the delay of the event loop is measured."""
 
 
 class NodeTelemetry:
@@ -68,7 +70,7 @@ class NodeTelemetry:
         self.slow_calls = SlowCalls()
         self.redis = RedisStats(self.slow_calls)
         self.refused_handshakes = RefusedHandshakes()
-        self._delay = LoopDelay(self._durations.loop)
+        self._delay: asyncio.Future[None] | None = None
         self._metrics: NodeMetrics | None = None
         self._push: MetricsPusher | None = None
         self._report: ClusterReport | None = None
@@ -139,7 +141,8 @@ class NodeTelemetry:
         )
         self._report = ClusterReport(self._settings, node, gossip, channels, status.response)
         self._explainer = explainer
-        self._delay.start(self.scheduler)
+        delays, ticker = self._durations.loop.of(), self.scheduler.ticker
+        self._delay = ticker.repeat(DELAY_MS, lambda: delays.add(ticker.late_ms / 1_000))
         if self._exporter is not None:
             self._push = MetricsPusher(self._exporter, self._metrics.collect, self.resource, self.scheduler)
 
@@ -160,7 +163,8 @@ class NodeTelemetry:
         if self._report is not None:
             await self._report.close()
         await asyncio.gather(*(each.close() for each in (self._push, self._tracing) if each is not None))
-        self._delay.stop()
+        if self._delay is not None:
+            self._delay.cancel()
         if self._collections is not None:
             self._collections.close()
 

@@ -1,8 +1,7 @@
-"""Measures the latency of calls and batches, and the delay of the event loop."""
+"""Measures the latency of calls and batches."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from random import Random
 from time import monotonic, perf_counter
@@ -16,7 +15,6 @@ from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls, first_key
 from cacheservice.telemetry.latency import CALL_WAITS, OWNERS, CallWaits, waits_of_next_call
-from cacheservice.util.scheduler import Scheduler
 
 # Compiled code cannot read a Final tuple of a fixed number of floats; see findings/mypyc-final-floats.sh.
 BOUNDARIES: Final[tuple[float, ...]] = (
@@ -24,8 +22,6 @@ BOUNDARIES: Final[tuple[float, ...]] = (
     *(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0),
 )
 """Boundaries of all histograms, in seconds: those of the semantic conventions, and finer ones below."""
-DELAY_MS: Final = 100
-"""Interval at which the delay of the event loop is measured."""
 
 _KEY_SERVICES: Final = (
     "cacheservice.v1.CacheService/",
@@ -177,28 +173,6 @@ class TimedBatches:
         else:
             self._at_once.add(perf_counter() - started, weight)
         return response
-
-
-class LoopDelay:
-    """Measures event loop delay: how late a timer fires, every DELAY_MS."""
-
-    def __init__(self, durations: DurationHistograms) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._delays = durations.of()
-        self._due = 0.0
-        self._timer: asyncio.TimerHandle | None = None
-
-    def start(self, scheduler: Scheduler) -> None:
-        self._due = scheduler.next_tick(DELAY_MS)
-        self._timer = self._loop.call_at(self._due, self._on_timer, scheduler)
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _on_timer(self, scheduler: Scheduler) -> None:
-        self._delays.add(max(0.0, self._loop.time() - self._due))
-        self.start(scheduler)
 
 
 def _now_ms() -> int:

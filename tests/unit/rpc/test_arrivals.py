@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cacheservice.rpc.timing import MARGIN, QueueDelayEstimator
+from cacheservice.rpc.timing import MARGIN, TIMER_SECONDS, QueueDelayEstimator
 
 TIMEOUT = 0.5
 REFUSAL_COST = 0.00005
@@ -101,3 +101,11 @@ def test_a_request_that_waited_for_several_turns_is_expected_to_wait_again() -> 
     waited, expected = loop.arrivals.wait(arrived)
     assert waited == pytest.approx(0.1, abs=0.02)
     assert expected > 1.7 * waited
+
+
+def test_a_lone_request_wakes_the_loop_only_once_more() -> None:
+    loop = EventLoop(1)
+    loop.turn()
+    loop.now += TIMER_SECONDS
+    loop._run_timers()
+    assert not loop._timers

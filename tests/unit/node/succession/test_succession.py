@@ -50,7 +50,7 @@ class Nodes:
         self.first = self.elect(founders)
 
     def update(self, names: str, **fields: Any) -> None:
-        self.statuses |= {name: replace(self.statuses[name], **fields) for name in names}
+        self.statuses |= {name: self.statuses[name]._replace(**fields) for name in names}
 
     def draft(self, names: str, **known: str) -> Configuration | None:
         """`known` has the sets of `Survey`."""

@@ -11,7 +11,7 @@ check of the seeds, so confirm a failure in a simulation: see tests/simulation/t
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import Flag, auto
 from itertools import count
 from operator import attrgetter
@@ -114,7 +114,7 @@ class History:
     # Processes and disks.
 
     def update(self, name: str, **fields: Any) -> None:
-        self.running[name] = replace(self.running[name], **fields)
+        self.running[name] = self.running[name]._replace(**fields)
 
     def start(self, name: str) -> None:
         disk, ring_member = self.disks[name], RingMember(name, "", 1, "", 4, 2)
@@ -178,7 +178,7 @@ class History:
         """A node's journal fails with its first write after an unsaved vote."""
         status = self.running[name]
         is_failing = not status.is_vote_saved and self.chance(0.7)
-        return replace(status, progress=status.progress._replace(has_failing_disk=is_failing))
+        return status._replace(progress=status.progress._replace(has_failing_disk=is_failing))
 
     def survey(self, reached: list[str], *, is_calm: bool) -> Survey:
         """The operator forgets only wiped disks, and only if absent non-voters know no later term."""
@@ -198,7 +198,7 @@ class History:
             name for name in absent if self.disks[name].vote.promised or name in self.running
         }
         return Survey(
-            {name: replace(self.status(name), unreachable=absent) for name in reached},
+            {name: self.status(name)._replace(unreachable=absent) for name in reached},
             dead=absent if self.chance(0.4) else frozenset(),
             forgotten=frozenset(wiped if may_forget and (is_calm or self.chance(self.forget_rate)) else ()),
             stopped=absent.difference(self.running),

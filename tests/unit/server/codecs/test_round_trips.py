@@ -338,6 +338,13 @@ def test_a_member_and_its_status_keep_their_fields(flag: bool) -> None:
     assert configuration.status_from_proto(sent, 0) == status
 
 
+def test_a_status_that_repeats_an_earlier_one_in_part_arrives_as_it_is() -> None:
+    first = Status(1, 2, version=5)
+    silent = first._replace(unreachable=frozenset({"n2"}))
+    for status in (first, first._replace(version=6), silent, first._replace(version=0), silent):
+        assert configuration.status_from_proto(configuration.status_to_proto(status), 0) == status
+
+
 def test_messages_between_regions_keep_their_fields() -> None:
     records = [OutboxRecord(VALUE, "k", 1, 5, ("eu",))]
     given = {

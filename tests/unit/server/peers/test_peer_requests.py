@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -22,6 +22,7 @@ from cacheservice.server.peers.requests import CustomRequest, PeerRequest, Reque
 from cacheservice.telemetry.otel import Trace
 from cacheservice.wire.status import to_status
 from tests.loop_time import let_pass
+from tests.simulation.virtual_time import run
 from tests.unit.server.codecs.copies import changes_in, copies_of
 from tests.unit.server.peers.streams import Call, submit
 
@@ -344,3 +345,19 @@ async def test_a_timeout_replaces_a_silent_stream_but_lets_slow_requests_finish(
     assert await slow == [1]
     await closing
     assert call.is_cancelled
+
+
+def test_an_answered_heartbeat_leaves_no_timer_and_the_next_one_still_times_out() -> None:
+    async def story() -> None:
+        calls, loop = Calls(), cast("Any", asyncio.get_running_loop())
+        stream = PeerStream(calls)
+        [first] = await asking(stream, copies(kind="", timeout_ms=500))
+        call = await calls.last()
+        call.answer(await call.sent.get())
+        await first
+        assert all(timer.cancelled() for timer in loop._scheduled)
+        with pytest.raises(TimeoutError):
+            await submit(stream.requests, copies(kind="", timeout_ms=500))
+        assert loop.time() == pytest.approx(0.5, abs=requests.EXPIRY_SECONDS)
+
+    run(story())

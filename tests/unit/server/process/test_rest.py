@@ -46,19 +46,3 @@ def test_a_change_ends_the_rest_for_a_second() -> None:
     rounds = [each for each in rounds_with_changes_at(3.15) if 3_150 <= each <= 4_200]
     assert rounds[0] <= 3_150 + 2 * ROUND_MS
     assert len(rounds) >= 1_000 // ROUND_MS
-
-
-def test_periods_that_begin_at_different_times_share_their_ticks() -> None:
-    async def story() -> set[float]:
-        loop, scheduler, woken = asyncio.get_running_loop(), Scheduler(int), set()
-
-        async def work(delay: float, period_ms: int) -> None:
-            await asyncio.sleep(delay)
-            for _ in range(1_000 // period_ms):
-                await scheduler.tick(period_ms)
-                woken.add(round(loop.time(), 3))
-
-        await asyncio.gather(work(0, 250), work(0.07, 250), work(0.03, 500))
-        return woken
-
-    assert run(story()) == {0.25, 0.5, 0.75, 1}
