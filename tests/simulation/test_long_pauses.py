@@ -217,8 +217,12 @@ def test_a_node_that_wakes_alone_and_stops_in_order_brings_its_entries_back(
     on_site(story, 4)
 
 
-def test_temporary_replicas_keep_their_entries_through_a_restart_of_all_nodes() -> None:
-    """n2 crashes instead of waking, so only they have the `noeviction` entries that it shared with n1."""
+@pytest.mark.parametrize("seed", [*range(4), *in_simulation(range(4, 40))])
+def test_temporary_replicas_keep_their_entries_through_a_restart_of_all_nodes(seed: int) -> None:
+    """n2 crashes instead of waking, so only they have the `noeviction` entries that it shared with n1.
+
+    With some seeds, those that stop last begin a term without the first.
+    """
 
     async def story(site: Site) -> None:
         await leave_last_copies_on_n2(site, during_a_restart)
@@ -228,7 +232,7 @@ def test_temporary_replicas_keep_their_entries_through_a_restart_of_all_nodes() 
         await start(site, ["n2"], pause=30)
         await check(site, may_miss=[key for key in site.allowed if not key.startswith(("job:", "cart:"))])
 
-    on_site(story, 5, 2)
+    on_site(story, 5, seed)
 
 
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, 6))])

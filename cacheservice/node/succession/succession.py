@@ -802,7 +802,8 @@ class _Succession:
         # Unless they are final, a temporary replica's files may have entries from an earlier delay.
         restarted = {each.node_id for each in placed.temporary_replicas} & disks.keys() - self._running
         is_kept = guarantee is Guarantee.VOLATILE and all(
-            status.has_own_state(each) and status.vote.accepted.term >= placed.majority_term
+            (status.has_own_state(each) and status.vote.accepted.term >= placed.majority_term)
+            or self._resumes(each)
             for each, status in self._present.items()
             if each in restarted
         )
@@ -811,6 +812,11 @@ class _Succession:
         return replace(
             placed, disks=disks, ranks=ranks, holders=holders, temporary_replicas=temporary_replicas
         )
+
+    def _resumes(self, node_id: str) -> bool:
+        """Whether the node has the final state of the process that the last term names, even as excluded."""
+        record, status = self._last.records.get(node_id), self._present[node_id]
+        return record is not None and status.restored == FINAL and status.resumed_process == record.process
 
     def _needs_handoff(self, next_: Configuration) -> bool:
         """Whether hints cannot bring all owners in the target ring up to date."""
