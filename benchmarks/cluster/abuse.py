@@ -251,7 +251,7 @@ def measure_pod(name: str, options: argparse.Namespace) -> dict[str, str]:
         with SyncClient(nodes[0].address, timeout=TIMEOUT_SECONDS) as filler:
             fill_up(filler, nodes, options.value_bytes)
         failed = asyncio.run(abuse())
-        peak = max(max(node.largest, peak_bytes(node.process.pid)) for node in nodes)
+        peak = max(peak_bytes(node.process.pid) for node in nodes)
         return {
             "largest size, MiB": f"{peak / MiB:,.0f}",
             "allowed, MiB": f"{pod.limit / MiB:,.0f}",

@@ -15,6 +15,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
+from random import Random
 from tempfile import TemporaryDirectory
 from threading import Event
 
@@ -29,13 +30,15 @@ from cacheservice import Client, SyncClient, Tls
 from cacheservice.errors import CacheServiceError
 from cacheservice.server.config import IDLE_CONNECTION_BYTES, MIN_BUFFER_BYTES, TLS_SESSION_BYTES, Settings
 from cacheservice.server.sizing import process_bytes
-from cacheservice.testing import NodeProcess
+from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.v1 import cache_pb2, cache_pb2_grpc
 
 MiB = 1 << 20
 TIMEOUT = 60
 PAGE = os.urandom(100_000)
 FLOOD_SECONDS = 30
+GREEDY_SCRIPT = "local s, t = string.rep('x', 7e6), {} for i = 1, 30 do t[i] = s end return #cjson.encode(t)"
+"""It takes all the memory that the interpreter may have."""
 ACCESS = """[nodes]
 certificates = ["node"]
 [applications.shop]
@@ -93,10 +96,10 @@ class Site(ExitStack):
         self._settings = Settings(max_memory=mib * MiB, max_connections=1)
         self._start(nodes, f"--max-memory {mib}MiB", AS_IN_THE_IMAGE)
 
-    def start_full_pod(self, value_bytes: int) -> None:
-        """Starts one node with the production values, and fills it."""
+    def start_full_pod(self, value_bytes: int, nodes: int = 1) -> None:
+        """Starts nodes with the production values, and fills them."""
         self._pod = production_pod(self.source, self._values)
-        self._start(1, f"--data-dir {self.folder}/data", self._pod.variables)
+        self._start(nodes, f"--data-dir {self.folder}/data{{number}}", self._pod.variables)
         fill_up(self.cache, self.nodes, value_bytes)
 
     def _start(self, nodes: int, flags: str, variables: dict[str, str]) -> None:
@@ -106,7 +109,8 @@ class Site(ExitStack):
         for number in range(nodes):
             seeds = ("--seeds", self.nodes[0].address if number else "")
             prefix = self.enter_context(self._pod.container()) if self._pod else ()
-            node = NodeProcess(self.folder, f"n{number}", *flags.split(), *seeds, prefix=prefix, **options)
+            own = flags.format(number=number).split()
+            node = NodeProcess(self.folder, f"n{number}", *own, *seeds, prefix=prefix, **options)
             self.callback(node.kill)
             self.nodes.append(node)
             node.wait_ready()
@@ -153,7 +157,8 @@ class Site(ExitStack):
     def judge(self, figures: Row, is_good: bool, connections: int = 0) -> Row:
         """Adds the peak of the nodes' memory, its limit with so many connections, and the verdict."""
         if self._pod is not None:
-            peak, allowed = peak_bytes(self.nodes[0].process.pid), self._pod.limit
+            peak, allowed = max(peak_bytes(node.process.pid) for node in self.nodes), self._pod.limit
+            is_good &= all(node.is_running for node in self.nodes)
         else:
             peak = max(memory_of(node.process.pid, "VmHWM") for node in self.nodes if node.is_running)
             allowed = process_bytes(self._settings) + connections * (
@@ -226,7 +231,7 @@ def all_connections(value_bytes: int, site: Site) -> Row:
     [node], connections = site.nodes, []
     full, size, began = node.stats(), peak_bytes(node.process.pid), time.monotonic()
     before, loan = full.entries, full.max_bytes - sum(part.max_bytes for part in full.parts)
-    least = 0.79 * (1 - loan / full.bytes)  # The loan includes the connections' reserve.
+    least = 0.79 * (1 - loan / full.bytes)  # Connections may take the loan, and a fifth of the rest.
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(connect, range(8)))
     figures = {"admitted": f"{len(connections):,} in {time.monotonic() - began:.0f} s"}
@@ -237,25 +242,105 @@ def all_connections(value_bytes: int, site: Site) -> Row:
     time.sleep(2)
     fill_up(site.cache, site.nodes, value_bytes)
     after = node.stats().entries / before
-    figures |= {"entries kept": f"{kept:.0%}", "entries afterwards": f"{after:.0%}"}
+    figures |= {"entries kept": f"{kept:.0%} (goal: {least:.0%})", "entries afterwards": f"{after:.0%}"}
     return site.judge(figures | {"size before, MiB": f"{size / MiB:,.0f}"}, kept >= least and after >= 0.95)
+
+
+def fill_shares(site: Site, value_bytes: int, fraction: float = 0.73) -> int:
+    """Writes that fraction of each share that never evicts. Returns how many writes were refused."""
+    client, value, refused = site.redis(), os.urandom(value_bytes), 0
+    for part in site.nodes[0].stats().parts:
+        if part.policy == "noeviction":
+            client.select(int(part.namespace.removeprefix("@db")))
+            for number in range(int(fraction * part.max_bytes / value_bytes)):
+                try:
+                    client.set(str(number), value)
+                except redis.ResponseError:
+                    refused += 1
+    return refused
 
 
 def shares_return(site: Site) -> Row:
     """Large sessions and jobs take their shares back from small entries, which are the slowest to evict."""
     site.start_full_pod(100)
-    [node], client, value = site.nodes, site.redis(), os.urandom(MiB)
-    size, began, refused = peak_bytes(node.process.pid), time.monotonic(), 0
-    for part in node.stats().parts:
-        if part.policy == "noeviction":
-            client.select(int(part.namespace.removeprefix("@db")))
-            for number in range(int(0.73 * part.max_bytes / MiB)):
-                try:
-                    client.set(str(number), value)
-                except redis.ResponseError:
-                    refused += 1
+    size, began = peak_bytes(site.nodes[0].process.pid), time.monotonic()
+    refused = fill_shares(site, MiB)
     figures = {"seconds": f"{time.monotonic() - began:.0f}", "refused": str(refused)}
     return site.judge(figures | {"size before, MiB": f"{size / MiB:,.0f}"}, not refused)
+
+
+def run_greedy_script(client: redis.Redis) -> None:
+    with suppress(redis.ResponseError):
+        client.eval(GREEDY_SCRIPT, 0)
+
+
+def first_script(site: Site) -> Row:
+    site.start_full_pod(2_000)
+    before = site.nodes[0].stats().entries
+    run_greedy_script(site.redis())
+    return site.judge({"entries kept": f"{site.nodes[0].stats().entries / before:.0%}"}, True)
+
+
+def snapshot(site: Site) -> Row:
+    site.start_full_pod(2_000)
+    before = site.nodes[0].stats().entries
+    site.nodes[0].snapshot()
+    kept = site.nodes[0].stats().entries / before
+    return site.judge({"entries kept": f"{kept:.0%}"}, kept >= 0.95)
+
+
+def large_values_amid_holes(site: Site) -> Row:
+    """Small entries are evicted in random order, so that large ones cannot use their memory.
+
+    Sessions and jobs come first. Scripts take their reserve meanwhile, and unread replies half of theirs.
+    """
+
+    def run_scripts() -> None:
+        client = site.redis()
+        while not is_over.wait(1):
+            run_greedy_script(client)
+
+    def write(writer: int) -> None:
+        client = site.redis()
+        for number in range(full.bytes // MiB // 4):
+            with suppress(redis.ResponseError):
+                client.set(f"large:{writer}:{number}", value)
+
+    site.start_full_pod(700)
+    full, value, is_over = site.nodes[0].stats(), os.urandom(MiB), Event()
+    keys = [f"fill:{batch}:{n}" for batch in range(full.sets // 715 + 1) for n in range(715)]
+    Random(1).shuffle(keys)
+    if site.present(keys) < full.entries // 2:
+        raise BenchmarkImpossible("the entries have other keys")
+    site.connect_redis(value).sendall(b"GET page\r\n" * 100)
+    with ThreadPoolExecutor(5) as pool:
+        scripts = pool.submit(run_scripts)
+        try:
+            refused = fill_shares(site, MiB)
+            list(pool.map(write, range(4)))
+        finally:
+            is_over.set()
+        scripts.result()
+    return site.judge({"sessions and jobs refused": str(refused)}, not refused)
+
+
+def peer_crashes(site: Site) -> Row:
+    """The other two take over its sessions and jobs, and its part of the cache."""
+
+    def kept(node: NodeProcess) -> int:
+        return sum(part.entries for part in node.stats().parts if part.policy == "noeviction")
+
+    site.start_full_pod(2_000, nodes=3)
+    refused = fill_shares(site, 100_000, 0.7)
+    entries, began = sum(map(kept, site.nodes)) // 2, time.monotonic()
+    site.nodes.pop().kill()
+    wait_until(lambda: all(kept(node) == entries for node in site.nodes), "both have all of them", 900)
+    figures = {
+        "sessions and jobs": f"{entries:,}",
+        "with two copies after, s": f"{time.monotonic() - began:.0f}",
+    }
+    fill_up(site.cache, site.nodes, 2_000)
+    return site.judge(figures | {"refused": str(refused)}, not refused)
 
 
 def touches(site: Site) -> Row:
@@ -343,6 +428,10 @@ ROWS: dict[str, Callable[[Site], Row]] = {
     "TLS: a full pod of 100 B values admits all the clients it can": partial(all_connections, 100),
     "TLS: a full pod of 2 kB values admits all the clients it can": partial(all_connections, 2_000),
     "TLS: a full pod gets sessions and jobs": shares_return,
+    "TLS: a full pod runs its first script": first_script,
+    "TLS: a full pod writes a snapshot": snapshot,
+    "TLS: a full pod gets large values amid holes": large_values_amid_holes,
+    "TLS: a full pod loses a peer": peer_crashes,
     "TLS: 200 touches of 1 MB": touches,
     "TLS: a large MGET is forwarded": forwarded_mget,
     "TLS: 40 copies with a quota of 4 MiB": copies,

@@ -53,11 +53,14 @@ def production_pod(build: Path, values: str = "") -> Pod:
 
 
 def peak_bytes(pid: int) -> int:
-    """Returns the peak resident size of a process plus those of its children, such as Lua's."""
+    """Returns the peak resident size of a process plus those of its children, such as Lua's.
+
+    It leaves out mapped files, which the kernel reclaims before it kills.
+    """
     total = 0
     for path in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             status = dict(re.findall(r"(\w+):\s+(\d+)", (path / "status").read_text()))
             if str(pid) in (status["Pid"], status["PPid"]):
-                total += 1024 * int(status.get("VmHWM", 0))
+                total += 1024 * (int(status.get("VmHWM", 0)) - int(status.get("RssFile", 0)))
     return total

@@ -7,6 +7,9 @@ afterwards beside that of a new server, under Zipf reads of four times as many v
 
 Before those reads, our node's clock skips the ten minutes for which it remembers deletions. Needs
 valkey-server and memcached.
+
+With `--pod`, only our node is aged, in a control group and with the chart's production values, which
+`--set` changes. It fails if the node exceeds the pod's limit.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import argparse
 import asyncio
 import socket
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import count, islice
 from pathlib import Path
 from random import Random
@@ -24,6 +27,7 @@ from tempfile import TemporaryDirectory
 import redis
 
 from benchmarks.harness import servers
+from benchmarks.harness.pods import Pod, peak_bytes, production_pod
 from benchmarks.store import churn_node
 from cacheservice import Client
 from cacheservice.server.config import Settings
@@ -48,6 +52,8 @@ READ_SIZES = (1_000, 4_000, 16_000, 43_000)
 WARMING_READS, MEASURED_READS = 6, 4
 """Reads for each value that fits."""
 ALPHA = 0.9
+POD_SHARE = 0.75
+"""About the most of a pod that entries get."""
 LEAST_SHARE, HIT_RATIO_POINTS = 0.7, 1.0
 
 Rows = Sequence[tuple[str, bytes]]
@@ -167,16 +173,19 @@ class Memcached(Server):
 
 
 @contextmanager
-def ours(mib: int) -> Iterator[Server]:
-    with TemporaryDirectory() as folder, asyncio.Runner() as runner:
-        flags = ("--max-memory", f"{mib}MiB", "--redis-listen", "127.0.0.1:0")
+def ours(mib: int, pod: Pod | None = None) -> Iterator[Server]:
+    container = pod.container() if pod else nullcontext(())
+    with TemporaryDirectory() as folder, container as prefix, asyncio.Runner() as runner:
+        memory = ("--data-dir", f"{folder}/data") if pod else ("--max-memory", f"{mib}MiB")
+        flags = (*memory, "--redis-listen", "127.0.0.1:0")
         patient = ("--default-timeout-seconds", "60")
         node = NodeProcess(
             Path(folder),
             "n1",
             *flags,
             *patient,
-            variables=servers.AS_IN_THE_IMAGE,
+            variables=pod.variables if pod else servers.AS_IN_THE_IMAGE,
+            prefix=prefix,
             module=churn_node.__name__,
         )
         try:
@@ -253,11 +262,24 @@ def hit_ratio(server: Server, memory: int) -> float:
     return 100 * hits / (MEASURED_READS * fitting // step * step)
 
 
+def age_pod(pod: Pod) -> None:
+    with ours(0, pod) as server:
+        least, peak = age(server, int(pod.limit * POD_SHARE)) * POD_SHARE, peak_bytes(server.process)
+    print(f"peak {peak >> 20:,} of {pod.limit >> 20:,} MiB; entries had at least {least:.0%} of the pod")
+    if peak > pod.limit:
+        raise SystemExit("the node has exceeded its pod's limit")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("mib", nargs="?", type=int, default=256, help="memory of each server (default: 256)")
     parser.add_argument("--only", choices=SERVERS, help="run only this server")
+    parser.add_argument("--pod", action="store_true", help="a node with the production values")
+    parser.add_argument("--set", default="", help="other values for the chart, such as memory=512Mi")
     options = parser.parse_args()
+    if options.pod:
+        age_pod(production_pod(Path.cwd(), options.set))
+        return
     memory = options.mib * MiB
     limit = process_bytes(Settings(max_memory=memory, max_connections=1)) / MiB
     print(f"| {options.mib:,} MiB | peak resident memory | least share of entries | hit ratio: old | new |")
