@@ -19,8 +19,7 @@ if [ "$mib" -lt 143 ]; then
   exit 2
 fi
 
-rest=$((mib * 10 / 11 - 64))
-entries=$((rest > 652 ? rest * 1000 / 1275 : (rest - 64) * 100 / 115))
+entries=$((mib - 64))
 drain=$(((entries + 19) / 20 * 10))
 drain=$((drain < 30 ? 30 : drain > 3600 ? 3600 : drain))
 

@@ -11,8 +11,9 @@ import pytest
 
 from cacheservice.server.auth.rules import Rules
 from cacheservice.server.config import MAX_CONNECTIONS, MiB, Settings
+from cacheservice.server.process.memory import SLACK_BYTES
 from cacheservice.server.readiness import LIVENESS, READINESS
-from cacheservice.server.sizing import max_memory_for_limit
+from cacheservice.server.sizing import LUA_BYTES, max_memory_for_limit
 from cacheservice.util.address import split_address
 from tests.e2e.deploy.rendering import (
     CHART,
@@ -144,7 +145,8 @@ def test_times_follow_from_the_memory(objects: list[Object]) -> None:
     chosen = settings(objects)
     grace_seconds = template["spec"]["terminationGracePeriodSeconds"]
     assert grace_seconds > sleep_seconds + chosen.drain_seconds + STOP_SECONDS
-    assert chosen.drain_seconds >= min(LONGEST_DRAIN_SECONDS, chosen.max_memory / DRAINED_BYTES_A_SECOND)
+    most = max(chosen.max_memory, (chosen.memory_limit or 0) - SLACK_BYTES - LUA_BYTES)
+    assert chosen.drain_seconds >= min(LONGEST_DRAIN_SECONDS, most / DRAINED_BYTES_A_SECOND)
     [stateful_set] = of_kind(objects, "StatefulSet")
     assert stateful_set["spec"]["minReadySeconds"] == 10, "unlike the limits, it delays empty pods too"
     assert chosen.warmup_timeout_seconds >= 2 * chosen.drain_seconds

@@ -97,6 +97,15 @@ app.kubernetes.io/part-of: {{ .Chart.Name }}
 {{- end -}}
 {{- end -}}
 
+{{/* An upper bound of a pod's entries, which may exceed a max_memory that the node derives. In MiB. */}}
+{{- define "cacheservice.mostEntriesMib" -}}
+{{- if .Values.maxMemory -}}
+{{- include "cacheservice.entriesMib" . -}}
+{{- else -}}
+{{- sub (include "cacheservice.limitMib" .) (include "cacheservice.programMib" .) -}}
+{{- end -}}
+{{- end -}}
+
 {{/*
 For maxMemory: the process's memory bound from docs/operations/memory.md (1.15 times max_memory, 64 MiB, and max_buffer_memory, which is an eighth of
 max_memory or 64 MiB by default; and more for connections, Lua and regions), and a tenth for kernel memory. In MiB, as a multiple of 64.
@@ -118,7 +127,7 @@ Allows a full pod under load 2 MiB a second, a third of the rate at which an idl
 (docs/reference/helm-chart.md). In tens of seconds, from half a minute, which a busy machine may need, to an hour.
 */}}
 {{- define "cacheservice.drainSeconds" -}}
-{{- $full := max 30 (min 3600 (mul 10 (divf (include "cacheservice.entriesMib" .) 20 | ceil | int))) -}}
+{{- $full := max 30 (min 3600 (mul 10 (divf (include "cacheservice.mostEntriesMib" .) 20 | ceil | int))) -}}
 {{- hasKey .Values.settings "drain_seconds" | ternary (get .Values.settings "drain_seconds") $full | ceil | int -}}
 {{- end -}}
 

@@ -6,8 +6,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - CACHESERVICE_MEMORY_LIMIT=1664Mi
-      - CACHESERVICE_DRAIN_SECONDS=570
-      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=1710
+      - CACHESERVICE_DRAIN_SECONDS=800
+      - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=2400
 patches:
   - patch: |
       apiVersion: apps/v1
@@ -17,7 +17,7 @@ patches:
       spec:
         template:
           spec:
-            terminationGracePeriodSeconds: 600
+            terminationGracePeriodSeconds: 830
             containers:
               - name: cacheservice
                 resources:

@@ -6,7 +6,7 @@ configMapGenerator:
     behavior: merge
     literals:
       - CACHESERVICE_MEMORY_LIMIT=256Mi
-      - CACHESERVICE_DRAIN_SECONDS=50
+      - CACHESERVICE_DRAIN_SECONDS=100
       - CACHESERVICE_WARMUP_TIMEOUT_SECONDS=600
 patches:
   - patch: |
@@ -17,7 +17,7 @@ patches:
       spec:
         template:
           spec:
-            terminationGracePeriodSeconds: 80
+            terminationGracePeriodSeconds: 130
             containers:
               - name: cacheservice
                 resources:
