@@ -96,6 +96,8 @@ def _sections(connection: Connection) -> Mapping[str, Mapping[str, object]]:
     usage = connection.gateway.usage(connection.caller)
     configuration = _configuration(connection)
     uptime = int(time.monotonic() - port.started_at)
+    # Entries still have a loan that was recalled until they are evicted.
+    limit = max(port.settings.max_memory + usage["loan"], usage["bytes"])
     return {
         "Server": {
             "redis_version": REDIS_VERSION,
@@ -116,8 +118,8 @@ def _sections(connection: Connection) -> Mapping[str, Mapping[str, object]]:
             "used_memory": usage["bytes"],
             "used_memory_human": f"{usage['bytes'] / 2**20:.2f}M",
             "used_memory_rss": resident_bytes(),
-            "maxmemory": int(port.settings.max_memory),
-            "maxmemory_human": f"{port.settings.max_memory / 2**20:.2f}M",
+            "maxmemory": limit,
+            "maxmemory_human": f"{limit / 2**20:.2f}M",
             "maxmemory_policy": configuration["maxmemory-policy"],
         },
         "Persistence": {

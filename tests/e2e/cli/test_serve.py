@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import redis
 from pydantic import ByteSize
 
 from cacheservice.cli.serve import (
@@ -226,12 +227,14 @@ def test_a_node_in_a_real_container_lends_unless_max_memory_is_set(
     container: Path, tmp_path: Path, flags: tuple[str, ...], lends: bool
 ) -> None:
     prefix = ("sh", "-c", f'echo $$ > {container}/cgroup.procs && exec "$@"', "sh")
-    node = NodeProcess(tmp_path, "n1", *flags, prefix=prefix)
+    node = NodeProcess(tmp_path, "n1", *flags, "--redis-listen", "127.0.0.1:0", prefix=prefix)
     try:
         node.wait_ready()
         stats = node.stats()
+        with redis.Redis.from_url(node.redis_url) as client:
+            limit = client.info("memory")["maxmemory"]
     finally:
         node.kill()
     [part] = stats.parts
     assert (part.limit_bytes > part.max_bytes + 100 * MiB) is lends
-    assert (stats.max_bytes > part.max_bytes) is lends
+    assert (stats.max_bytes > part.max_bytes) is (limit > part.max_bytes) is lends
