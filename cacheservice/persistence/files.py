@@ -697,6 +697,12 @@ class DataFolder:
         if shutil.disk_usage(self._path).free < size:
             raise VolumeFull
 
+    def usable_bytes(self, workers: int) -> int:
+        """Returns the node's own files, and its part of the volume's free space. Raises OSError."""
+        usage = shutil.disk_usage(self._path)
+        own = self._used() + _size_of(self.inventory.removable(JOURNAL))
+        return min(usage.total // workers, usage.free // workers + own)
+
     def journals(self, snapshot: SnapshotReader | None) -> list[JournalReader]:
         """Opens the journals to replay after `snapshot` (all journals if it is None), oldest first.
 

@@ -285,6 +285,11 @@ class Snapshots:
                     f"snapshot: {error}. Correct the cause, or go back to the earlier settings"
                 ) from None
 
+    def usable_bytes(self) -> int:
+        """Returns how much of its volume the node can fill. Needs a data_dir, blocks, and raises OSError."""
+        assert self._folder is not None
+        return self._folder.usable_bytes(len(self._workers) or 1)
+
     async def run_journal(self) -> None:
         """Flushes the journal to disk once it has been started. Never returns."""
         await self._has_journal.wait()

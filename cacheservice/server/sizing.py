@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-import shutil
+import asyncio
 import sys
+from collections.abc import Callable
+from contextlib import suppress
 
 from pydantic import ByteSize
 
+from cacheservice.resp.scripting import INTERPRETER
 from cacheservice.server.config import MIN_BUFFER_BYTES, MiB, Settings
 from cacheservice.server.process.control_group import ControlGroup
 from cacheservice.server.process.memory import SLACK_BYTES, PodMemory, resident_bytes
@@ -26,6 +29,8 @@ MARGIN_PART = 32
 MIN_MARGIN_BYTES = 48 * MiB
 """One part in so many of a pod, and at least these bytes, are never lent: they are for the kernel and for
 other processes. So neither a snapshot nor `cacheservice status` in the pod evicts entries."""
+VOLUME_SECONDS = 10.0
+"""Interval at which a node that lends measures its volume, which others may fill."""
 _DEFAULT_BUFFERS = 1 / 8
 
 
@@ -57,7 +62,9 @@ def connection_reserve(worker: Settings) -> int:
     return max(least, left)
 
 
-def pod_memory(worker: Settings, group: ControlGroup | None, workers: int, *, has_journal: bool) -> PodMemory:
+def pod_memory(
+    worker: Settings, group: ControlGroup | None, workers: int, volume: SnapshotRoom | None = None
+) -> PodMemory:
     """Returns what one of a pod's `workers` may lend to its entries. It must have a memory_limit.
 
     Reserves stay for what can grow faster than evictions return memory. What else the pod holds is measured
@@ -69,24 +76,40 @@ def pod_memory(worker: Settings, group: ControlGroup | None, workers: int, *, ha
         reserve += worker.all_connections_bytes
     margin = max(limit // MARGIN_PART, MIN_MARGIN_BYTES // workers)
 
-    def process_limit() -> int:
+    def ceiling() -> int:
         # A group with a higher limit may also hold programs that memory_limit does not cover.
         used = group.used_bytes() if group is not None and group.limit // workers <= limit else None
-        others = limit - int(limit / KERNEL_FACTOR) if used is None else used // workers - resident_bytes()
-        return limit - reserve - max(margin, others)
+        if used is None:
+            return int(limit / KERNEL_FACTOR) - reserve
+        scripts = 0 if (lua := INTERPRETER.pid) is None else max(0, resident_bytes(lua) - _IDLE_LUA_BYTES)
+        return limit - reserve - max(0, used // workers - resident_bytes() - scripts)
 
-    return PodMemory(process_limit, _snapshot_room(worker, workers, has_journal=has_journal))
+    return PodMemory(ceiling, limit - reserve - margin, lambda: volume.bytes if volume else sys.maxsize)
 
 
-def _snapshot_room(worker: Settings, workers: int, *, has_journal: bool) -> int:
-    """Returns the bytes of entries of which a worker's part of the volume holds two snapshots.
+class SnapshotRoom:
+    """The bytes of entries of which a worker's volume holds two snapshots, beside what others keep on it.
 
     A journal grows up to max_memory beside them. The chart's check of persistence.size has the same sum.
     """
-    if worker.data_dir is None:
-        return sys.maxsize
-    volume = shutil.disk_usage(worker.data_dir).total // workers
-    return int((volume - (worker.max_memory if has_journal else 0)) * worker.snapshot_share / 2)
+
+    def __init__(self, worker: Settings, usable_bytes: Callable[[], int], *, has_journal: bool) -> None:
+        self.bytes = self._latest = 0
+        self._usable_bytes = usable_bytes
+        self._journal_bytes = worker.max_memory if has_journal else 0
+        self._share = worker.snapshot_share
+        self.measure()
+
+    def measure(self) -> None:
+        """Takes the larger of the last two results, because a deleted file is not free at once. Blocks."""
+        with suppress(OSError):
+            latest = int((self._usable_bytes() - self._journal_bytes) * self._share / 2)
+            self.bytes, self._latest = max(latest, self._latest), latest
+
+    async def watch(self) -> None:
+        while True:
+            await asyncio.sleep(VOLUME_SECONDS)
+            await asyncio.to_thread(self.measure)
 
 
 def _usual_connections_bytes(settings: Settings) -> int:

@@ -61,6 +61,12 @@ class Interpreter:
         self._repaid_at: dict[str, float] = {}
         """By account, the time at which its past scripts will be within its part of SLOW_SHARE."""
 
+    @property
+    def pid(self) -> int | None:
+        """The id of the process, if there is one."""
+        child = self._child
+        return None if child is None else child.process.pid
+
     def start(self) -> None:
         """Starts the process now, so that the first script need not wait some 40 ms for it. Never raises."""
         with self._lock:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
@@ -14,6 +14,7 @@ from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.shard.compression import TrainingJob
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.process.memory import ConnectionLoan, MemoryLimiter, NodeBuffers, resident_bytes
+from cacheservice.store import Store
 from cacheservice.store.expiry import TICK_MS
 from cacheservice.util.scheduler import ROUND_MS, Scheduler
 
@@ -104,6 +105,41 @@ async def enforce_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, sch
         is_busy = limiter.check(lambda: resident_bytes() - buffers.used, buffers.used)
         if not limiter.compact():
             await (asyncio.sleep(_BUSY_SECONDS) if is_busy else scheduler.next_round())
+
+
+async def guard_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, stores: Sequence[Store]) -> None:
+    """Calls `MemoryLimiter.guard` while the stores change, from the first write on.
+
+    It is no job of the scheduler: a burst of large values can fill a pod before upkeep has its turn.
+    """
+    while True:
+        await _next_resize(stores)
+        seen = -1
+        while seen != (seen := sum(store.stats.written for store in stores)):
+            limiter.guard(lambda: resident_bytes() - buffers.used)
+            await asyncio.sleep(_BUSY_SECONDS)
+
+
+async def _next_resize(stores: Sequence[Store]) -> None:
+    """Waits until the size of a store changes. Only that one write pays for it."""
+    resized, hooks = asyncio.Event(), [store.on_resize for store in stores]
+
+    def restore() -> None:
+        for store, hook in zip(stores, hooks, strict=True):
+            store.on_resize = hook
+
+    def notice(hook: Callable[[], None] | None) -> None:
+        restore()
+        resized.set()
+        if hook is not None:
+            hook()
+
+    for store, hook in zip(stores, hooks, strict=True):
+        store.on_resize = partial(notice, hook)
+    try:
+        await resized.wait()
+    finally:
+        restore()
 
 
 async def lend_to_connections(loan: ConnectionLoan, scheduler: Scheduler) -> None:

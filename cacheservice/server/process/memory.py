@@ -24,6 +24,7 @@ from cacheservice.clock import Clock
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.server import MemoryBudget, refusing_budget
+from cacheservice.store import Store
 from cacheservice.store.account import MemoryAccount
 from cacheservice.store.bounds import HEADROOM
 from cacheservice.v1.admin_pb2 import Problem
@@ -38,7 +39,9 @@ MAX_GROWTH = 1.11
 """Levels of the resident memory without the other budgets, as multiples of max_memory; see `MemoryLimiter`.
 The documented limit is 1.15, which leaves room for what is written during a TRIM_PAUSE."""
 GAIN = 3
-"""Bytes that entries give up for each byte by which the process is above WITHHOLD_ABOVE, or get if below."""
+"""Bytes that entries give up for each byte by which the process is above WITHHOLD_ABOVE."""
+LOAN_GAIN = 4
+"""Bytes that they are lent for each byte by which it is below. So they get four fifths of what is unused."""
 TRIAL = 0.25
 """Fraction of max_memory that entries give up above MAX_GROWTH before the process has to shrink in return."""
 CHECK_PAUSE = 0.01
@@ -47,6 +50,16 @@ COMPACTION_PAUSE = 0.1
 """Fractions of max_memory that must be written between two checks, calls of malloc_trim, and compactions."""
 REVIEW_MS = 1_000
 """Interval at which a loan is reviewed while nothing is written: other processes and the kernel can grow."""
+CLEARANCE_BYTES = 16 << 20
+"""What a process leaves below its ceiling in any case, for its code and for the writes of one turn."""
+SPAN_PART = 16
+MIN_SPAN_BYTES = 16 << 20
+"""The last growth before that, for which all evictable entries go: one part in so many of max_memory, and at
+least these bytes."""
+LAG_PART = 16
+"""There, one part in so many of the evictable entries may await eviction before requests wait for it."""
+GUARD_BYTES = 1 << 20
+"""Bytes that must be written between two comparisons of the process with its ceiling."""
 URGENT_SEGMENTS = 64
 """Segments that a step of compaction takes above MAX_GROWTH, in about 20 ms. Otherwise it takes one."""
 YOUNG_OBJECTS = 5_000
@@ -97,16 +110,16 @@ def return_free_memory() -> None:
         ctypes.CDLL("libc.so.6").malloc_trim(0)
 
 
-def resident_bytes() -> int:
-    """Returns the process's resident memory in bytes, or 0 if the system does not report it.
+def resident_bytes(pid: int | None = None) -> int:
+    """Returns the resident memory of a process (by default this one) in bytes, or 0 if it is not reported.
 
     File-backed pages, such as code, are excluded because the kernel can reclaim them.
     """
     try:
-        file = _statm()
-    except FileNotFoundError:
+        statm = os.pread(_statm(), 100, 0) if pid is None else Path(f"/proc/{pid}/statm").read_bytes()
+    except OSError:
         return 0
-    _, resident, file_backed, *_ = os.pread(file, 100, 0).split()
+    _, resident, file_backed, *_ = statm.split()
     return (int(resident) - int(file_backed)) * _PAGE_BYTES
 
 
@@ -140,6 +153,10 @@ class ConnectionMemory:
 
     def measure(self) -> None:
         self.bytes = max(self.bytes, min(self._max_bytes, self.count() * self._each_bytes))
+
+    def closed_bytes(self) -> int:
+        """Returns the part of `bytes` that is due to connections which have been closed since."""
+        return max(0, self.bytes - self.count() * self._each_bytes)
 
 
 class ConnectionLoan:
@@ -197,21 +214,25 @@ class NodeBuffers:
 class PodMemory(NamedTuple):
     """The bounds of a loan to the entries, in bytes."""
 
-    process_limit: Callable[[], int]
-    """Measures how large the process may be, without messages in flight."""
-    max_entry_bytes: int
-    """What the node's volume can snapshot."""
+    ceiling: Callable[[], int]
+    """Measures the size of the process, without messages in flight, from which it would use the reserves."""
+    max_target: int
+    """The size that it should not usually exceed, which leaves a margin for the kernel and for others."""
+    max_entry_bytes: Callable[[], int]
+    """Returns what the node's volume can snapshot."""
 
 
 class MemoryLimiter:
     """Gives evictable entries the memory that the measured process leaves.
 
     The process has a target size: WITHHOLD_ABOVE times max_memory and the other budgets, or what its pod
-    leaves if that is more (see `lend`). The entries get max_memory, and GAIN times the distance to that
+    leaves if that is more (see `lend`). The entries get max_memory, and a multiple of the distance to that
     target, in either direction. The limit follows the distance, and does not add it up: evictions may leave
     only holes, so repeating them until the process shrinks would empty the store. For the same reason, the
     limiter first returns free pages and compacts the store. Only above MAX_GROWTH does it withhold more and
     more, and beyond a TRIAL only as far as the process shrinks.
+
+    Near its pod's ceiling, the process would rather be empty than killed; see `guard`.
     """
 
     def __init__(
@@ -235,16 +256,64 @@ class MemoryLimiter:
         """Bytes by which the pod raises the target, and the most that entries may have beyond max_memory."""
         self._recalled = 0
         """Total of all bytes that entries have had to give back of their loan."""
+        self._span = max(MIN_SPAN_BYTES, account.max_bytes // SPAN_PART)
+        self._span_start = self._guarded = 0
+        self._yielded = 0.0
+        """The fraction of their memory, loan included, that evictable entries give up near the ceiling."""
 
-    def lend(self, pod: PodMemory, clock: Clock, resident: Callable[[], int]) -> None:
+    def lend(self, pod: PodMemory, clock: Clock, resident: Callable[[], int]) -> bool:
         """Lets the entries exceed max_memory, at once: a restore or a handoff needs the room from its start.
 
-        From now on, `check` must be called about every REVIEW_MS even if nothing is written.
+        Returns whether it does. If so, `check` must be called about every REVIEW_MS even if nothing is
+        written, and `guard` between the turns of the loop that write.
         """
         if resident() and any(part.evicts for part in self._account.parts):
             self._pod = pod, clock
             self._measure(resident)
             self._review_loan()
+        return self._pod is not None
+
+    def guard(self, resident: Callable[[], int]) -> None:
+        """Keeps the process below its ceiling, however fast it is written to.
+
+        Large values cannot use the holes of small ones, whose pages become free only once most of them have
+        gone. So over the last bytes below the ceiling, the limit of the evictable entries falls to nothing.
+        If the evictions lag, it does as many as the latest writes have caused, and further writes wait.
+        """
+        written = sum(part.stats.written for part in self._account.parts)
+        if written - self._guarded >= GUARD_BYTES:
+            caused = (written - self._guarded) * self._most_evictable() // self._span
+            self._guarded = written
+            self._keep_below_ceiling(resident, caused)
+
+    def _keep_below_ceiling(self, resident: Callable[[], int], evictions: int = 0) -> None:
+        """Evicts up to so many bytes itself, and leaves the rest to the store's upkeep."""
+        parts, most = [part for part in self._account.parts if part.evicts], self._most_evictable()
+
+        def lag() -> int:
+            self._yielded = min(1.0, max(0.0, (resident() - self._span_start) / self._span))
+            allowed = int(most * (1 - self._yielded)) + most // LAG_PART
+            return sum(part.bytes for part in parts) - allowed if self._yielded else 0
+
+        while lag() > 0:
+            return_free_memory()
+            due = min(lag(), evictions, 2 * most // LAG_PART)
+            self._apply()
+            if due <= 0 or not (evicted := sum(_evict(part, due // len(parts)) for part in parts)):
+                break
+            evictions -= evicted
+        self._apply()
+
+    def _most_evictable(self) -> int:
+        return self._account.evictable_bytes() + self._max_loan
+
+    def _apply(self) -> None:
+        account, loan = self._account, self._account.loan
+        withheld = int(self._withheld * account.max_bytes)
+        if self._yielded:
+            withheld = max(withheld, int(self._yielded * self._most_evictable()) - self._max_loan)
+        account.withhold(withheld)
+        self._recalled += max(0, loan - account.loan)
 
     def check(self, resident: Callable[[], int], in_flight: int = 0) -> bool:
         """Measures the process and reacts, if enough was written since the last time; returns whether it was.
@@ -290,10 +359,18 @@ class MemoryLimiter:
         if self._pod is not None:
             pod, clock = self._pod
             self._review_at = clock.now_ms() + REVIEW_MS
-            limit = pod.process_limit()
+            ceiling = pod.ceiling()
+            limit = min(ceiling, pod.max_target)
             self._room = max(0, limit - others - int(WITHHOLD_ABOVE * account.max_bytes))
             # Entries that are swapped out, or not written yet, must not make room for more than could fit.
-            self._max_loan = max(0, min(limit - self._slack, pod.max_entry_bytes) - self._fillable_bytes())
+            self._max_loan = max(0, min(limit - self._slack, pod.max_entry_bytes()) - self._fillable_bytes())
+            self._span_start = max(
+                ceiling - CLEARANCE_BYTES - self._span,
+                # A neighbour must not empty the store: it only keeps the process from growing.
+                min(self._span_start, resident()),
+                int(MAX_GROWTH * account.max_bytes) + others,
+            )
+            self._keep_below_ceiling(resident)
         self._level = (resident() - others - self._room - self._doomed_bytes()) / account.max_bytes
 
     def _doomed_bytes(self) -> int:
@@ -311,12 +388,14 @@ class MemoryLimiter:
         if self._room:
             unused = self._room - account.loan + account.max_bytes - self._fillable_bytes()
             level += max(0, unused) / account.max_bytes
+            if level <= COMPACT_ABOVE < level + self._connections.bytes / account.max_bytes:
+                level += self._connections.closed_bytes() / account.max_bytes  # They do cost the loan.
         return level > COMPACT_ABOVE
 
     def _proportional(self) -> float:
         """Returns the fraction of max_memory that entries give up at this level; negative for a loan."""
-        wanted = GAIN * (min(self._level, MAX_GROWTH) - WITHHOLD_ABOVE)
-        return max(wanted, -self._max_loan / self._account.max_bytes)
+        excess = min(self._level, MAX_GROWTH) - WITHHOLD_ABOVE
+        return max((GAIN if excess > 0 else LOAN_GAIN) * excess, -self._max_loan / self._account.max_bytes)
 
     def _review_loan(self) -> bool:
         """Adjusts the loan, but withholds nothing beyond it. Returns whether more is to be recalled."""
@@ -334,8 +413,7 @@ class MemoryLimiter:
             if step < fraction:
                 fraction, self._review_at = step, 0
         self._withheld = fraction
-        account.withhold(int(fraction * account.max_bytes))
-        self._recalled += max(0, loan - account.loan)
+        self._apply()
 
     def _withhold(self) -> None:
         wanted = self._proportional()
@@ -371,7 +449,7 @@ class MemoryLimiter:
         """Says what holds the memory of the process, if that is too large and evictions do not help."""
         account, connections = self._account, self._connections
         allowed = MAX_GROWTH * account.max_bytes + self._slack + self._room + connections.bytes + in_flight
-        if not self._has_stopped or resident <= allowed:
+        if self._yielded < 1 and (not self._has_stopped or resident <= allowed):
             return []
         holders = {
             "entries": sum(part.bytes for part in account.parts),
@@ -402,3 +480,11 @@ class MemoryLimiter:
         self._compaction = None
         self._checked = self._trimmed = -1.0  # The next check returns the pages that it has freed.
         return False
+
+
+def _evict(part: Store, size: int) -> int:
+    """Evicts up to `size` bytes of those by which a partition exceeds its limit. Returns how many."""
+    before, left = part.bytes, -1
+    while left != (left := size - (before - part.bytes)):
+        part.give_back(left)
+    return before - part.bytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sys
 from pathlib import Path
@@ -11,22 +12,27 @@ from typing import Any
 import pytest
 
 from cacheservice.clock import ManualClock
+from cacheservice.persistence.files import DataFolder
 from cacheservice.server.config import MiB, Settings
+from cacheservice.server.process import background, memory
 from cacheservice.server.process.control_group import ControlGroup, limiting_group
 from cacheservice.server.process.memory import (
-    GAIN,
+    LOAN_GAIN,
     REVIEW_MS,
     SLACK_BYTES,
+    ConnectionMemory,
     MemoryLimiter,
+    NodeBuffers,
     PodMemory,
 )
-from cacheservice.server.sizing import pod_memory
+from cacheservice.server.sizing import SnapshotRoom, pod_memory
 from cacheservice.store import Entry, Store, pack
 from cacheservice.store.account import MemoryAccount
 
 MAX_MEMORY = 5 * MiB
 SHARE = MiB
 LIMIT = SLACK_BYTES + 10 * MiB
+MARGIN = 2 * MiB
 VALUE = pack(Entry(bytes(8_000), 1, 0))
 
 
@@ -34,14 +40,16 @@ class Process:
     """A cache and a namespace that never evicts, in a process of their bytes, the program and `extra`."""
 
     def __init__(self, volume: int = sys.maxsize, limit: int = LIMIT) -> None:
+        self.connections = ConnectionMemory(MiB, 2 * MiB, lambda: 0)
         self.cache, self.sessions = Store(MAX_MEMORY - SHARE), Store(SHARE)
         self.sessions.evicts = False
         self.account = MemoryAccount([self.cache, self.sessions], self.cache)
-        self.limiter, self.clock = MemoryLimiter(self.account), ManualClock()
+        self.limiter, self.clock = MemoryLimiter(self.account, 0, self.connections), ManualClock()
         self.limit = limit
         self.extra = self.least = self.measurements = self._number = 0
         """`least` is the size below which the process does not shrink."""
-        self.limiter.lend(PodMemory(lambda: self.limit, volume), self.clock, self.resident)
+        pod = PodMemory(lambda: self.limit + MARGIN * (self.limit == LIMIT), LIMIT, lambda: volume)
+        self.limiter.lend(pod, self.clock, self.resident)
 
     def resident(self) -> int:
         self.measurements += 1
@@ -68,6 +76,23 @@ class Process:
             self.work()
 
 
+class Fragmented(Process):
+    """The cache's memory is returned only once four fifths of its entries have gone."""
+
+    most = 0
+
+    def resident(self) -> int:
+        self.most = max(self.most, self.cache.bytes) if 5 * self.cache.bytes > self.most else self.cache.bytes
+        return super().resident() + self.most - self.cache.bytes
+
+
+@pytest.fixture(autouse=True)
+def small_scale(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "CLEARANCE_BYTES", MiB // 8)
+    monkeypatch.setattr(memory, "MIN_SPAN_BYTES", MiB)
+    monkeypatch.setattr(memory, "GUARD_BYTES", MiB // 16)
+
+
 @pytest.fixture(autouse=True)
 def trims(monkeypatch: pytest.MonkeyPatch) -> list[None]:
     calls: list[None] = []
@@ -84,7 +109,7 @@ def full() -> Process:
 
 def test_entries_get_what_the_process_leaves(full: Process, trims: list[None]) -> None:
     assert full.cache.bytes > 1.7 * MAX_MEMORY
-    assert full.account.loan == pytest.approx(GAIN * (LIMIT - full.resident()), rel=0.05)
+    assert full.account.loan == pytest.approx(LOAN_GAIN * (LIMIT - full.resident()), rel=0.05)
     assert not trims
 
 
@@ -168,20 +193,74 @@ def test_a_crowded_pod_costs_the_loan_and_no_more(full: Process) -> None:
 def test_holes_that_evictions_do_not_close_cost_the_loan_once(full: Process, trims: list[None]) -> None:
     full.least = LIMIT - MiB // 2
     full.write(4 * MAX_MEMORY)
-    assert full.account.loan == pytest.approx(GAIN * MiB // 2, rel=0.05)
+    assert full.account.loan == pytest.approx(LOAN_GAIN * MiB // 2, rel=0.05)
     assert trims
 
 
-def test_an_idle_node_measures_once_for_each_review(full: Process) -> None:
+def test_the_holes_of_closed_connections_are_returned(full: Process, trims: list[None]) -> None:
+    full.connections.bytes = full.extra = 3 * MiB // 2
+    full.write()
+    trims.clear()
+    full.write()
+    assert trims
+
+
+def test_a_burst_that_cannot_use_the_holes_stays_below_the_ceiling() -> None:
+    """Upkeep does not get its turn."""
+    process = Fragmented()
+    process.write(3 * MAX_MEMORY)
+    for number in range(int(0.95 * (SHARE + process.sessions.credit)) // len(VALUE)):
+        process.sessions.set(f"session:{number}", VALUE)
+        process.limiter.guard(process.resident)
+        assert process.resident() < LIMIT + MARGIN
+    assert process.cache.bytes, "it stops evicting once the process shrinks"
+    process.write()
+    assert process.account.loan
+
+
+def test_slow_growth_leaves_the_evictions_to_upkeep(full: Process) -> None:
+    full.extra = LIMIT + MARGIN - 17 * MiB // 16 - full.resident()
+    before = full.cache.bytes
+    full.limiter.guard(full.resident)
+    assert full.cache.bytes == before
+
+
+def test_a_neighbour_does_not_empty_a_process_that_cannot_shrink() -> None:
+    process = Fragmented()
+    process.write(3 * MAX_MEMORY)
+    process.limit -= 3 * MiB
+    process.rest()
+    process.limiter.guard(process.resident)
+    assert process.cache.bytes > (0.9 - memory.TRIAL) * MAX_MEMORY
+
+
+async def test_the_first_write_after_a_rest_is_guarded_in_the_next_turn(full: Process) -> None:
+    seen: list[int] = []
+    limiter: Any = SimpleNamespace(guard=lambda _: seen.append(len(full.sessions)))
+    guarding = background.guard_memory_limit(limiter, NodeBuffers(MiB, MiB), full.account.parts)
+    task, limit = asyncio.create_task(guarding), full.cache.limit
+    await asyncio.sleep(0)
+    assert not seen
+    full.sessions.set("session", VALUE)
+    assert full.cache.limit < limit, "the account is still told"
+    assert full.cache.on_resize is None, "further writes do not pay"
+    await asyncio.sleep(0)
+    assert seen == [1]
+    task.cancel()
+
+
+def test_an_idle_node_measures_only_for_each_review(full: Process) -> None:
     full.rest()
     before = full.measurements
+    full.work()
+    assert full.measurements == before
     full.rest()
-    assert full.measurements == before + 1
+    assert before < full.measurements <= before + 3
 
 
 def test_nothing_is_lent_if_the_process_cannot_be_measured() -> None:
-    account = MemoryAccount([Store(MAX_MEMORY)])
-    MemoryLimiter(account).lend(PodMemory(lambda: LIMIT, sys.maxsize), ManualClock(), lambda: 0)
+    account, pod = MemoryAccount([Store(MAX_MEMORY)]), PodMemory(lambda: LIMIT, LIMIT, lambda: sys.maxsize)
+    MemoryLimiter(account).lend(pod, ManualClock(), lambda: 0)
     assert account.loan == 0
 
 
@@ -239,14 +318,26 @@ def test_the_process_may_have_what_others_and_the_reserves_leave(
     others_mib: float,
 ) -> None:
     monkeypatch.setattr("cacheservice.server.sizing.resident_bytes", lambda: 600 * MiB)
+    monkeypatch.setattr("cacheservice.server.sizing.INTERPRETER", SimpleNamespace(pid=None))
     group = group_of(tmp_path, 2, group_mib * MiB, anon=used_mib) if group_mib else None
-    pod = pod_memory(worker(), group, workers, has_journal=False)
-    assert pod.process_limit() == pytest.approx((1_100 - 64 - others_mib) * MiB)
+    pod = pod_memory(worker(), group, workers)
+    assert min(pod.ceiling(), pod.max_target) == pytest.approx((1_100 - 64 - others_mib) * MiB)
+
+
+def test_what_scripts_use_of_their_reserve_does_not_count_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes = {None: 600 * MiB, 7: 86 * MiB}
+    monkeypatch.setattr("cacheservice.server.sizing.resident_bytes", lambda pid=None: sizes[pid])
+    monkeypatch.setattr("cacheservice.server.sizing.INTERPRETER", SimpleNamespace(pid=7))
+    settings = worker(redis_scripts=True, redis_listen="127.0.0.1:0", redis_placement="spread")
+    pod = pod_memory(settings, group_of(tmp_path, 2, 1_100 * MiB, anon=686), 1)
+    assert pod.ceiling() == (1_100 - 64 - 96) * MiB
 
 
 def test_scripts_have_a_reserve() -> None:
     without, with_scripts = (
-        pod_memory(each, None, 1, has_journal=False).process_limit()
+        pod_memory(each, None, 1).ceiling()
         for each in (
             worker(),
             worker(redis_scripts=True, redis_listen="127.0.0.1:0", redis_placement="spread"),
@@ -256,11 +347,28 @@ def test_scripts_have_a_reserve() -> None:
 
 
 @pytest.mark.parametrize(
-    ("workers", "has_journal", "mib"), [(1, False, 1_600), (1, True, 1_400), (2, True, 600)]
+    ("workers", "free_mib", "has_journal", "mib"),
+    [(1, 4_000, False, 1_600), (1, 4_000, True, 1_400), (2, 4_000, True, 600), (1, 2_000, True, 600)],
 )
 def test_a_volume_holds_two_snapshots_and_the_journal_of_each_worker(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, workers: int, has_journal: bool, mib: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, workers: int, free_mib: int, has_journal: bool, mib: int
 ) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=4_000 * MiB))
-    pod = pod_memory(worker(data_dir=tmp_path), None, workers, has_journal=has_journal)
-    assert pod.max_entry_bytes == mib * MiB
+    folder = DataFolder(tmp_path, "cluster", "n1", 2, 0.8)
+    usage = SimpleNamespace(total=4_000 * MiB, free=free_mib * MiB)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    room = SnapshotRoom(worker(), lambda: folder.usable_bytes(workers), has_journal=has_journal)
+    assert pod_memory(worker(), None, workers, room).max_entry_bytes() == mib * MiB
+
+
+def test_a_volume_that_others_fill_lowers_the_loan_but_a_passing_dip_does_not() -> None:
+    sizes = iter([1_000, 100, 1_000, 500, 500])
+    room, found = SnapshotRoom(worker(), lambda: next(sizes), has_journal=False), []
+    for _ in range(4):
+        room.measure()
+        found.append(room.bytes)
+    assert found == [400, 400, 400, 200]
+
+
+def test_a_restart_may_take_longer_with_a_loan() -> None:
+    settings = worker(max_memory="1GiB")
+    assert (settings.restart_ms(MiB), settings.restart_ms(1_536 * MiB)) == (300_000, 390_000)
