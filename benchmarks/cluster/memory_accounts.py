@@ -62,12 +62,12 @@ def memory_of(pid: int, field: str = "VmRSS") -> int:
 
 
 def fill_up(cache: SyncClient, nodes: Sequence[NodeProcess], value_bytes: int) -> None:
-    """Writes new keys until all nodes have evicted for them."""
+    """Writes new keys until all nodes have evicted for them. The values do not compress in a snapshot."""
 
     def write(batch: int) -> None:
-        cache.set_many(dict.fromkeys([f"fill:{batch}:{n}" for n in range(step)], value))
+        cache.set_many({f"fill:{batch}:{n}": os.urandom(value_bytes) for n in range(step)})
 
-    value, step = os.urandom(value_bytes), min(1_000, 500_000 // value_bytes + 1)
+    step = min(1_000, 500_000 // value_bytes + 1)
     before, batches = [node.stats() for node in nodes], count(nodes[0].stats().entries)
     with ThreadPoolExecutor(2) as pool:
         while any(node.stats().evictions == was.evictions for node, was in zip(nodes, before, strict=True)):

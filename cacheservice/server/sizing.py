@@ -25,10 +25,11 @@ KERNEL_FACTOR = 1.1
 USUAL_CONNECTIONS = 1_000
 CONNECTIONS_PART = 40
 """Memory is set aside for so many connections, or one part in so many of memory_limit if that is more."""
-MARGIN_PART = 32
-MIN_MARGIN_BYTES = 48 * MiB
-"""One part in so many of a pod, and at least these bytes, are never lent: they are for the kernel and for
-other processes. So neither a snapshot nor `cacheservice status` in the pod evicts entries."""
+COPIES_PART = 4
+"""Full buffers take one part in so many more than they count, and a message: large replies are copied."""
+KERNEL_BYTES = 8 * MiB
+"""With the room for those copies, the margin that is never lent. The kernel and other processes may use it
+without costing entries, as a snapshot or `cacheservice status` in the pod does."""
 VOLUME_SECONDS = 10.0
 """Interval at which a node that lends measures its volume, which others may fill."""
 _DEFAULT_BUFFERS = 1 / 8
@@ -74,9 +75,9 @@ def pod_memory(
     reserve = worker.buffer_bytes + (LUA_BYTES - _IDLE_LUA_BYTES if worker.redis_scripts else 0)
     if worker.transport == "grpcio":
         reserve += worker.all_connections_bytes
-    margin = max(limit // MARGIN_PART, MIN_MARGIN_BYTES // workers)
+    copies = worker.buffer_bytes // COPIES_PART + min(worker.max_message_bytes, worker.buffer_bytes // 2)
 
-    def ceiling() -> int:
+    def process_limit() -> int:
         # A group with a higher limit may also hold programs that memory_limit does not cover.
         used = group.used_bytes() if group is not None and group.limit // workers <= limit else None
         if used is None:
@@ -84,7 +85,8 @@ def pod_memory(
         scripts = 0 if (lua := INTERPRETER.pid) is None else max(0, resident_bytes(lua) - _IDLE_LUA_BYTES)
         return limit - reserve - max(0, used // workers - resident_bytes() - scripts)
 
-    return PodMemory(ceiling, limit - reserve - margin, lambda: volume.bytes if volume else sys.maxsize)
+    target = limit - reserve - copies - KERNEL_BYTES
+    return PodMemory(process_limit, target, copies, lambda: volume.bytes if volume else sys.maxsize)
 
 
 class SnapshotRoom:

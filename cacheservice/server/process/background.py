@@ -116,7 +116,7 @@ async def guard_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, store
         await _next_resize(stores)
         seen = -1
         while seen != (seen := sum(store.stats.written for store in stores)):
-            limiter.guard(lambda: resident_bytes() - buffers.used)
+            limiter.guard(lambda: resident_bytes() - buffers.used, buffers.used)
             await asyncio.sleep(_BUSY_SECONDS)
 
 

@@ -50,12 +50,10 @@ COMPACTION_PAUSE = 0.1
 """Fractions of max_memory that must be written between two checks, calls of malloc_trim, and compactions."""
 REVIEW_MS = 1_000
 """Interval at which a loan is reviewed while nothing is written: other processes and the kernel can grow."""
-CLEARANCE_BYTES = 16 << 20
-"""What a process leaves below its ceiling in any case, for its code and for the writes of one turn."""
-SPAN_PART = 16
-MIN_SPAN_BYTES = 16 << 20
-"""The last growth before that, for which all evictable entries go: one part in so many of max_memory, and at
-least these bytes."""
+SPAN_PART = 32
+MIN_SPAN_BYTES = 8 << 20
+"""The last growth below a process's ceiling, for which all evictable entries go: one part in so many of
+max_memory, and at least these bytes."""
 LAG_PART = 16
 """There, one part in so many of the evictable entries may await eviction before requests wait for it."""
 GUARD_BYTES = 1 << 20
@@ -214,10 +212,12 @@ class NodeBuffers:
 class PodMemory(NamedTuple):
     """The bounds of a loan to the entries, in bytes."""
 
-    ceiling: Callable[[], int]
+    process_limit: Callable[[], int]
     """Measures the size of the process, without messages in flight, from which it would use the reserves."""
     max_target: int
     """The size that it should not usually exceed, which leaves a margin for the kernel and for others."""
+    copy_bytes: int
+    """The most that copies of messages take, which no budget counts. The ceiling leaves room for it."""
     max_entry_bytes: Callable[[], int]
     """Returns what the node's volume can snapshot."""
 
@@ -258,6 +258,8 @@ class MemoryLimiter:
         """Total of all bytes that entries have had to give back of their loan."""
         self._span = max(MIN_SPAN_BYTES, account.max_bytes // SPAN_PART)
         self._span_start = self._guarded = 0
+        self._messages = 0
+        """The bytes of messages at present. Their copies have a reserve, and so cost no entries."""
         self._yielded = 0.0
         """The fraction of their memory, loan included, that evictable entries give up near the ceiling."""
 
@@ -273,14 +275,15 @@ class MemoryLimiter:
             self._review_loan()
         return self._pod is not None
 
-    def guard(self, resident: Callable[[], int]) -> None:
-        """Keeps the process below its ceiling, however fast it is written to.
+    def guard(self, resident: Callable[[], int], in_flight: int = 0) -> None:
+        """Keeps the process below its ceiling, however fast it is written to. Arguments as for `check`.
 
         Large values cannot use the holes of small ones, whose pages become free only once most of them have
         gone. So over the last bytes below the ceiling, the limit of the evictable entries falls to nothing.
         If the evictions lag, it does as many as the latest writes have caused, and further writes wait.
         """
         written = sum(part.stats.written for part in self._account.parts)
+        self._messages = in_flight
         if written - self._guarded >= GUARD_BYTES:
             caused = (written - self._guarded) * self._most_evictable() // self._span
             self._guarded = written
@@ -289,9 +292,10 @@ class MemoryLimiter:
     def _keep_below_ceiling(self, resident: Callable[[], int], evictions: int = 0) -> None:
         """Evicts up to so many bytes itself, and leaves the rest to the store's upkeep."""
         parts, most = [part for part in self._account.parts if part.evicts], self._most_evictable()
+        start = self._span_start + min(self._messages, self._pod[0].copy_bytes if self._pod else 0)
 
         def lag() -> int:
-            self._yielded = min(1.0, max(0.0, (resident() - self._span_start) / self._span))
+            self._yielded = min(1.0, max(0.0, (resident() - start) / self._span))
             allowed = int(most * (1 - self._yielded)) + most // LAG_PART
             return sum(part.bytes for part in parts) - allowed if self._yielded else 0
 
@@ -320,7 +324,7 @@ class MemoryLimiter:
 
         `resident` returns the memory of the process in bytes, without the `in_flight` bytes of messages.
         """
-        account = self._account
+        account, self._messages = self._account, in_flight
         repaid = max(0, self._recalled - self._doomed_bytes())  # Such evictions need a trim, too.
         changed = account.charged + repaid + sum(part.stats.written for part in account.parts)
         written = changed / account.max_bytes
@@ -359,19 +363,20 @@ class MemoryLimiter:
         if self._pod is not None:
             pod, clock = self._pod
             self._review_at = clock.now_ms() + REVIEW_MS
-            ceiling = pod.ceiling()
-            limit = min(ceiling, pod.max_target)
+            most = pod.process_limit()
+            limit = min(most, pod.max_target)
             self._room = max(0, limit - others - int(WITHHOLD_ABOVE * account.max_bytes))
             # Entries that are swapped out, or not written yet, must not make room for more than could fit.
             self._max_loan = max(0, min(limit - self._slack, pod.max_entry_bytes()) - self._fillable_bytes())
             self._span_start = max(
-                ceiling - CLEARANCE_BYTES - self._span,
+                most - pod.copy_bytes - self._span,
                 # A neighbour must not empty the store: it only keeps the process from growing.
                 min(self._span_start, resident()),
                 int(MAX_GROWTH * account.max_bytes) + others,
             )
-            self._keep_below_ceiling(resident)
         self._level = (resident() - others - self._room - self._doomed_bytes()) / account.max_bytes
+        if self._pod is not None:
+            self._keep_below_ceiling(resident)
 
     def _doomed_bytes(self) -> int:
         return sum(max(0, part.bytes - part.limit) for part in self._account.parts if part.evicts)

@@ -33,6 +33,7 @@ MAX_MEMORY = 5 * MiB
 SHARE = MiB
 LIMIT = SLACK_BYTES + 10 * MiB
 MARGIN = 2 * MiB
+COPIES = MiB // 2
 VALUE = pack(Entry(bytes(8_000), 1, 0))
 
 
@@ -48,7 +49,7 @@ class Process:
         self.limit = limit
         self.extra = self.least = self.measurements = self._number = 0
         """`least` is the size below which the process does not shrink."""
-        pod = PodMemory(lambda: self.limit + MARGIN * (self.limit == LIMIT), LIMIT, lambda: volume)
+        pod = PodMemory(lambda: self.limit + MARGIN * (self.limit == LIMIT), LIMIT, COPIES, lambda: volume)
         self.limiter.lend(pod, self.clock, self.resident)
 
     def resident(self) -> int:
@@ -88,7 +89,6 @@ class Fragmented(Process):
 
 @pytest.fixture(autouse=True)
 def small_scale(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "CLEARANCE_BYTES", MiB // 8)
     monkeypatch.setattr(memory, "MIN_SPAN_BYTES", MiB)
     monkeypatch.setattr(memory, "GUARD_BYTES", MiB // 16)
 
@@ -212,17 +212,24 @@ def test_a_burst_that_cannot_use_the_holes_stays_below_the_ceiling() -> None:
     for number in range(int(0.95 * (SHARE + process.sessions.credit)) // len(VALUE)):
         process.sessions.set(f"session:{number}", VALUE)
         process.limiter.guard(process.resident)
-        assert process.resident() < LIMIT + MARGIN
+        assert process.resident() < LIMIT + MARGIN - COPIES + memory.GUARD_BYTES
     assert process.cache.bytes, "it stops evicting once the process shrinks"
     process.write()
     assert process.account.loan
 
 
 def test_slow_growth_leaves_the_evictions_to_upkeep(full: Process) -> None:
-    full.extra = LIMIT + MARGIN - 17 * MiB // 16 - full.resident()
+    full.extra = LIMIT + MARGIN - COPIES - 7 * MiB // 8 - full.resident()
     before = full.cache.bytes
     full.limiter.guard(full.resident)
-    assert full.cache.bytes == before
+    assert full.cache.limit < full.cache.bytes == before
+
+
+def test_copies_of_messages_cost_no_entries(full: Process) -> None:
+    full.extra = LIMIT + MARGIN - MiB - full.resident()
+    before = full.cache.limit
+    full.limiter.guard(full.resident, in_flight=MiB)
+    assert full.cache.limit == before
 
 
 def test_a_neighbour_does_not_empty_a_process_that_cannot_shrink() -> None:
@@ -236,7 +243,7 @@ def test_a_neighbour_does_not_empty_a_process_that_cannot_shrink() -> None:
 
 async def test_the_first_write_after_a_rest_is_guarded_in_the_next_turn(full: Process) -> None:
     seen: list[int] = []
-    limiter: Any = SimpleNamespace(guard=lambda _: seen.append(len(full.sessions)))
+    limiter: Any = SimpleNamespace(guard=lambda *_: seen.append(len(full.sessions)))
     guarding = background.guard_memory_limit(limiter, NodeBuffers(MiB, MiB), full.account.parts)
     task, limit = asyncio.create_task(guarding), full.cache.limit
     await asyncio.sleep(0)
@@ -259,7 +266,7 @@ def test_an_idle_node_measures_only_for_each_review(full: Process) -> None:
 
 
 def test_nothing_is_lent_if_the_process_cannot_be_measured() -> None:
-    account, pod = MemoryAccount([Store(MAX_MEMORY)]), PodMemory(lambda: LIMIT, LIMIT, lambda: sys.maxsize)
+    account, pod = MemoryAccount([Store(MAX_MEMORY)]), PodMemory(lambda: LIMIT, LIMIT, 0, lambda: sys.maxsize)
     MemoryLimiter(account).lend(pod, ManualClock(), lambda: 0)
     assert account.loan == 0
 
@@ -300,11 +307,11 @@ def worker(**more: Any) -> Settings:
 @pytest.mark.parametrize(
     ("workers", "group_mib", "used_mib", "others_mib"),
     [
-        pytest.param(1, 1_100, 610, 48, id="alone"),
-        pytest.param(1, 1_100, 645, 48, id="with a command within the margin"),
+        pytest.param(1, 1_100, 610, 56, id="alone"),
+        pytest.param(1, 1_100, 645, 56, id="with a command within the margin"),
         pytest.param(1, 1_100, 800, 200, id="with a sidecar"),
         pytest.param(2, 2_200, 1_600, 200, id="with a larger worker"),
-        pytest.param(2, 2_200, 700, 34.375, id="with an empty worker"),
+        pytest.param(2, 2_200, 700, 56, id="with an empty worker"),
         pytest.param(1, 9_000, 8_000, 100, id="in a larger group"),
         pytest.param(1, 0, 0, 100, id="without a group"),
     ],
@@ -321,7 +328,7 @@ def test_the_process_may_have_what_others_and_the_reserves_leave(
     monkeypatch.setattr("cacheservice.server.sizing.INTERPRETER", SimpleNamespace(pid=None))
     group = group_of(tmp_path, 2, group_mib * MiB, anon=used_mib) if group_mib else None
     pod = pod_memory(worker(), group, workers)
-    assert min(pod.ceiling(), pod.max_target) == pytest.approx((1_100 - 64 - others_mib) * MiB)
+    assert min(pod.process_limit(), pod.max_target) == pytest.approx((1_100 - 64 - others_mib) * MiB)
 
 
 def test_what_scripts_use_of_their_reserve_does_not_count_twice(
@@ -332,12 +339,12 @@ def test_what_scripts_use_of_their_reserve_does_not_count_twice(
     monkeypatch.setattr("cacheservice.server.sizing.INTERPRETER", SimpleNamespace(pid=7))
     settings = worker(redis_scripts=True, redis_listen="127.0.0.1:0", redis_placement="spread")
     pod = pod_memory(settings, group_of(tmp_path, 2, 1_100 * MiB, anon=686), 1)
-    assert pod.ceiling() == (1_100 - 64 - 96) * MiB
+    assert pod.process_limit() == (1_100 - 64 - 96) * MiB
 
 
 def test_scripts_have_a_reserve() -> None:
     without, with_scripts = (
-        pod_memory(each, None, 1).ceiling()
+        pod_memory(each, None, 1).process_limit()
         for each in (
             worker(),
             worker(redis_scripts=True, redis_listen="127.0.0.1:0", redis_placement="spread"),
