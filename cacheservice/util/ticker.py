@@ -20,6 +20,17 @@ class _Work:
     done: asyncio.Future[None]
     due_ms: int
 
+    def run(self) -> None:
+        """Never raises, which would end the other work too. The step may cancel `done`."""
+        try:
+            if self.step() and not self.done.done():
+                self.done.set_result(None)
+        except asyncio.CancelledError:
+            self.done.cancel()
+        except Exception as error:
+            if not self.done.done():
+                self.done.set_exception(error)
+
 
 class Ticker:
     """Runs periodic work from one timer.
@@ -67,11 +78,7 @@ class Ticker:
         for work in self._work:
             if work.due_ms <= now_ms and not work.done.done():
                 self.late_ms, work.due_ms = now_ms - work.due_ms, _next_tick(now_ms, work.period_ms)
-                try:
-                    if work.step():
-                        work.done.set_result(None)
-                except Exception as error:
-                    work.done.set_exception(error)
+                work.run()
         self._work = [work for work in self._work if not work.done.done()]
         self._timer = None
         if self._work:

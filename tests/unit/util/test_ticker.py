@@ -69,3 +69,19 @@ def test_timers_with_slack_fire_in_small_groups_and_never_later(timers: int, mos
     groups = Counter(round(start + delay, 6) for start, delay in zip(starts, delays, strict=True))
     assert len(groups) <= most_groups
     assert max(groups.values()) <= MAX_TOGETHER
+
+
+@pytest.mark.parametrize("raises", [False, True])
+def test_a_step_that_cancels_itself_does_not_stop_the_timer(raises: bool) -> None:
+    async def story() -> None:
+        def step() -> bool:
+            if raises:
+                raise asyncio.CancelledError
+            return own.cancel()
+
+        ticker = Ticker()
+        own = ticker.repeat(100, step)
+        await asyncio.wait_for(ticker.tick(200), 1)
+        assert own.cancelled()
+
+    run(story())
