@@ -26,7 +26,7 @@ USUAL_CONNECTIONS = 1_000
 CONNECTIONS_PART = 40
 """Memory is set aside for so many connections, or one part in so many of memory_limit if that is more."""
 COPIES_PART = 4
-"""Full buffers take one part in so many more than they count, and a message: large replies are copied."""
+"""Copies of large replies take up to 1/COPIES_PART of the buffers, plus one message."""
 KERNEL_BYTES = 8 * MiB
 """With the room for those copies, the margin that is never lent. The kernel and other processes may use it
 without costing entries, as a snapshot or `cacheservice status` in the pod does."""
@@ -69,23 +69,26 @@ def pod_memory(
     """Returns what one of a pod's `workers` may lend to its entries. It must have a memory_limit.
 
     Reserves stay for what can grow faster than evictions return memory. What else the pod holds is measured
-    in the control `group`. If that does not tell, the kernel is assumed to use all of KERNEL_FACTOR.
+    in the control `group`. If that does not tell, the kernel and copies are assumed to use KERNEL_FACTOR.
     """
     limit = int(worker.memory_limit or 0)
     reserve = worker.buffer_bytes + (LUA_BYTES - _IDLE_LUA_BYTES if worker.redis_scripts else 0)
     if worker.transport == "grpcio":
         reserve += worker.all_connections_bytes
     copies = worker.buffer_bytes // COPIES_PART + min(worker.max_message_bytes, worker.buffer_bytes // 2)
+    assumed = limit - int(limit / KERNEL_FACTOR)
+
+    def used_bytes() -> int | None:
+        # A group with a higher limit may also hold programs that memory_limit does not cover.
+        return group.used_bytes() if group is not None and group.limit // workers <= limit else None
 
     def process_limit() -> int:
-        # A group with a higher limit may also hold programs that memory_limit does not cover.
-        used = group.used_bytes() if group is not None and group.limit // workers <= limit else None
-        if used is None:
-            return int(limit / KERNEL_FACTOR) - reserve
+        if (used := used_bytes()) is None:
+            return limit - reserve - max(0, assumed - copies)
         scripts = 0 if (lua := INTERPRETER.pid) is None else max(0, resident_bytes(lua) - _IDLE_LUA_BYTES)
         return limit - reserve - max(0, used // workers - resident_bytes() - scripts)
 
-    target = limit - reserve - copies - KERNEL_BYTES
+    target = limit - reserve - max(copies + KERNEL_BYTES, assumed if used_bytes() is None else 0)
     return PodMemory(process_limit, target, copies, lambda: volume.bytes if volume else sys.maxsize)
 
 

@@ -121,7 +121,10 @@ async def guard_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, store
 
 
 async def _next_resize(stores: Sequence[Store]) -> None:
-    """Waits until the size of a store changes. Only that one write pays for it."""
+    """Waits until the size of a store changes. Only that one write pays for it.
+
+    Nothing else may set `on_resize` meanwhile.
+    """
     resized, hooks = asyncio.Event(), [store.on_resize for store in stores]
 
     def restore() -> None:

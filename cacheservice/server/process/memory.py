@@ -36,8 +36,9 @@ SLACK_BYTES = 64 << 20
 COMPACT_ABOVE = 1.05
 WITHHOLD_ABOVE = 1.07
 MAX_GROWTH = 1.11
-"""Levels of the resident memory without the other budgets, as multiples of max_memory; see `MemoryLimiter`.
-The documented limit is 1.15, which leaves room for what is written during a TRIM_PAUSE."""
+"""Levels of the resident memory, as multiples of max_memory; see `MemoryLimiter`. They leave out the other
+budgets, and what the pod adds to the target. The documented limit is 1.15, which leaves room for what is
+written during a TRIM_PAUSE."""
 GAIN = 3
 """Bytes that entries give up for each byte by which the process is above WITHHOLD_ABOVE."""
 LOAN_GAIN = 4
@@ -267,7 +268,7 @@ class MemoryLimiter:
         """Lets the entries exceed max_memory, at once: a restore or a handoff needs the room from its start.
 
         Returns whether it does. If so, `check` must be called about every REVIEW_MS even if nothing is
-        written, and `guard` between the turns of the loop that write.
+        written, and `guard` about every 10 ms while entries are written.
         """
         if resident() and any(part.evicts for part in self._account.parts):
             self._pod = pod, clock
@@ -279,7 +280,7 @@ class MemoryLimiter:
         """Keeps the process below its ceiling, however fast it is written to. Arguments as for `check`.
 
         Large values cannot use the holes of small ones, whose pages become free only once most of them have
-        gone. So over the last bytes below the ceiling, the limit of the evictable entries falls to nothing.
+        gone. So over the last bytes below the ceiling, the limit of evictable entries falls to its minimum.
         If the evictions lag, it does as many as the latest writes have caused, and further writes wait.
         """
         written = sum(part.stats.written for part in self._account.parts)
@@ -320,7 +321,7 @@ class MemoryLimiter:
         self._recalled += max(0, loan - account.loan)
 
     def check(self, resident: Callable[[], int], in_flight: int = 0) -> bool:
-        """Measures the process and reacts, if enough was written since the last time; returns whether it was.
+        """Measures the process and reacts, if enough was written. Returns whether to call it again soon.
 
         `resident` returns the memory of the process in bytes, without the `in_flight` bytes of messages.
         """

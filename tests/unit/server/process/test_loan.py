@@ -331,6 +331,13 @@ def test_the_process_may_have_what_others_and_the_reserves_leave(
     assert min(pod.process_limit(), pod.max_target) == pytest.approx((1_100 - 64 - others_mib) * MiB)
 
 
+@pytest.mark.parametrize("limit", ["512MiB", "1100MiB", "8GiB"])
+def test_without_a_group_the_target_is_not_above_the_ceiling(limit: str) -> None:
+    """A full node would otherwise stay where each byte of growth costs many entries."""
+    pod = pod_memory(worker(memory_limit=limit, max_memory="150MiB"), None, 1)
+    assert min(pod.process_limit(), pod.max_target) <= pod.process_limit() - pod.copy_bytes
+
+
 def test_what_scripts_use_of_their_reserve_does_not_count_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
