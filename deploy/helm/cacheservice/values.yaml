@@ -38,8 +38,9 @@ settings:
   # Pods that are cut off from most others, or start without them, serve possibly outdated values after some seconds.
   # To refuse all calls instead, give a majority of the pods here (docs/operations/runbook.md).
   # min_members: 2
-  # With persistence: how long the others delay rebalancing for a pod that restarts; by default 120, and 180 for each GiB of
-  # max_memory. With 0, a stopping pod hands over all its entries instead (docs/operations/restarts.md).
+  # With persistence: how long the others delay rebalancing for a pod that restarts; by default 120, plus 180 for each GiB of
+  # max_memory, or of the entries if they take more. With 0, a stopping pod hands over all its entries instead
+  # (docs/operations/restarts.md).
   # restart_seconds: 300
   # Stampede protection for Redis clients, here or for a namespace (docs/reference/redis-protocol.md).
   # redis_load_wait_seconds: 0.5
@@ -58,8 +59,8 @@ persistence:
   # volume can snapshot twice, with a share that stays free. Like the class, the size counts when the volumes are
   # created; an upgrade that changes it is refused.
   size: 4Gi
-  # Refuses a size below 2.5 times max_memory, or 3.5 times with a journal. Turn it off if you have expanded the volume
-  # claims of an existing release, whose `size` cannot change.
+  # Refuses a size below the minimum: 2.5 times max_memory, or 3.5 times with a journal. Turn it off if you have expanded
+  # the volume claims of an existing release, whose `size` cannot change.
   checkSize: true
   # Empty for global.storageClass, or else the cluster's default.
   storageClass: ""
