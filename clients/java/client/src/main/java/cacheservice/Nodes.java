@@ -40,7 +40,7 @@ final class Nodes {
   private final List<ManagedChannel> seeds;
   private final Set<CompletableFuture<?>> pending = ConcurrentHashMap.newKeySet();
   private final Map<String, Reading> clocks = new ConcurrentHashMap<>();
-  private CompletableFuture<Boolean> probe = CompletableFuture.completedFuture(true);
+  private volatile CompletableFuture<Boolean> probe = CompletableFuture.completedFuture(true);
   private volatile boolean isDown, isClosed;
 
   private record Reading(long clockMs, long receivedAt) {}
@@ -216,6 +216,7 @@ final class Nodes {
       var options = CallOptions.DEFAULT.withDeadlineAfter(end - now, NANOSECONDS).withStreamTracerFactory(this);
       send(channel, method, options, request.apply(attempt.build()), (response, error) -> {
         if (error == null) {
+          if (!isDown) probe.complete(true); // Otherwise a probe from before a restart could still fail, and calls with it.
           var rows = rowErrors.apply(response).stream().map(CacheServiceException::of).toList();
           error = rows.stream().filter(Nodes::isTransient).findFirst().orElse(rows.isEmpty() ? null : rows.get(0));
           if (error == null) {
