@@ -151,11 +151,14 @@ class ConnectionMemory:
         self._max_bytes = max_bytes
 
     def measure(self) -> None:
-        self.bytes = max(self.bytes, min(self._max_bytes, self.count() * self._each_bytes))
+        self.bytes = max(self.bytes, min(self._max_bytes, self.open_bytes()))
+
+    def open_bytes(self) -> int:
+        return self.count() * self._each_bytes
 
     def closed_bytes(self) -> int:
         """Returns the part of `bytes` that is due to connections which have been closed since."""
-        return max(0, self.bytes - self.count() * self._each_bytes)
+        return max(0, self.bytes - self.open_bytes())
 
 
 class ConnectionLoan:
@@ -258,7 +261,10 @@ class MemoryLimiter:
         self._recalled = 0
         """Total of all bytes that entries have had to give back of their loan."""
         self._span = max(MIN_SPAN_BYTES, account.max_bytes // SPAN_PART)
-        self._span_start = self._guarded = 0
+        self._span_start = self._guarded = self._gone = 0
+        self._is_near_ceiling = False
+        self._settled_connections = 0
+        """The bytes of the connections that were open when the process was last clear of its ceiling."""
         self._messages = 0
         """The bytes of messages at present. Their copies have a reserve, and so cost no entries."""
         self._yielded = 0.0
@@ -293,21 +299,36 @@ class MemoryLimiter:
     def _keep_below_ceiling(self, resident: Callable[[], int], evictions: int = 0) -> None:
         """Evicts up to so many bytes itself, and leaves the rest to the store's upkeep."""
         parts, most = [part for part in self._account.parts if part.evicts], self._most_evictable()
-        start = self._span_start + min(self._messages, self._pod[0].copy_bytes if self._pod else 0)
 
         def lag() -> int:
-            self._yielded = min(1.0, max(0.0, (resident() - start) / self._span))
+            excess = resident() - self._span_start
+            self._is_near_ceiling = excess > 0
+            if self._is_near_ceiling:
+                excess -= self._excused_bytes()
+            self._yielded = min(1.0, max(0.0, excess / self._span))
             allowed = int(most * (1 - self._yielded)) + most // LAG_PART
             return sum(part.bytes for part in parts) - allowed if self._yielded else 0
 
         while lag() > 0:
-            return_free_memory()
+            # A trim walks all free chunks, and finds little unless many entries have gone since the last.
+            gone = sum(part.stats.written - part.bytes for part in parts)
+            if abs(gone - self._gone) >= most // LAG_PART:
+                self._gone = gone
+                return_free_memory()
             due = min(lag(), evictions, 2 * most // LAG_PART)
             self._apply()
             if due <= 0 or not (evicted := sum(_evict(part, due // len(parts)) for part in parts)):
                 break
             evictions -= evicted
         self._apply()
+
+    def _excused_bytes(self) -> int:
+        """Returns the growth that may use the room for copies, and so costs no entries at the ceiling.
+
+        New connections need it until the loan is recalled, and the store is compacted.
+        """
+        opened = max(0, self._connections.open_bytes() - self._settled_connections)
+        return min(self._messages + opened, self._pod[0].copy_bytes if self._pod else 0)
 
     def _most_evictable(self) -> int:
         return self._account.evictable_bytes() + self._max_loan
@@ -378,6 +399,8 @@ class MemoryLimiter:
         self._level = (resident() - others - self._room - self._doomed_bytes()) / account.max_bytes
         if self._pod is not None:
             self._keep_below_ceiling(resident)
+            if not self._is_near_ceiling:
+                self._settled_connections = self._connections.open_bytes()
 
     def _doomed_bytes(self) -> int:
         return sum(max(0, part.bytes - part.limit) for part in self._account.parts if part.evicts)
@@ -476,12 +499,13 @@ class MemoryLimiter:
     def compact(self) -> bool:
         """Does one step of defragmenting the store. Returns whether there is more to do.
 
-        Above MAX_GROWTH, the memory limit comes before latency: large values can be written faster than small
-        ones are moved in the scheduler's share of the time.
+        Above MAX_GROWTH or near the ceiling, the memory limit comes before latency: large values can be
+        written faster than small ones are moved in the scheduler's share of the time.
         """
         if self._compaction is None:
             return False
-        if list(islice(self._compaction, URGENT_SEGMENTS if self._level > MAX_GROWTH else 1)):
+        is_urgent = self._level > MAX_GROWTH or self._is_near_ceiling
+        if list(islice(self._compaction, URGENT_SEGMENTS if is_urgent else 1)):
             return True
         self._compaction = None
         self._checked = self._trimmed = -1.0  # The next check returns the pages that it has freed.

@@ -227,9 +227,30 @@ def test_slow_growth_leaves_the_evictions_to_upkeep(full: Process) -> None:
 
 def test_copies_of_messages_cost_no_entries(full: Process) -> None:
     full.extra = LIMIT + MARGIN - MiB - full.resident()
-    before = full.cache.limit
+    before = full.cache.limit, full.cache.bytes
     full.limiter.guard(full.resident, in_flight=MiB)
-    assert full.cache.limit == before
+    assert (full.cache.limit, full.cache.bytes) == before
+
+
+@pytest.mark.parametrize("are_new", [True, False])
+def test_only_new_connections_may_use_the_room_for_copies(full: Process, are_new: bool) -> None:
+    full.connections.count = lambda: 1
+    if not are_new:
+        full.rest()
+    full.extra = LIMIT + MARGIN - MiB - full.resident()
+    before = full.cache.bytes
+    full.limiter.guard(full.resident)
+    assert (full.cache.bytes == before) == are_new
+
+
+def test_at_the_ceiling_a_trim_waits_for_enough_evictions(full: Process, trims: list[None]) -> None:
+    full.extra = LIMIT + MARGIN - full.resident()
+    full.least = full.resident()
+    for _ in range(10):
+        full.clock.advance(REVIEW_MS)
+        full.limiter.check(full.resident)
+    assert full.cache.bytes > 2 * full.cache.limit, "upkeep lags"
+    assert len(trims) <= 3
 
 
 def test_a_neighbour_does_not_empty_a_process_that_cannot_shrink() -> None:
