@@ -69,7 +69,9 @@ def test_idle_waiters_cost_a_message_a_second_and_a_push_wakes_one() -> None:
         await call(n3, f"RPUSH {key} a")
         await asyncio.sleep(0.5)
         assert [each.result() for each in waiters if each.done()] == ["a"] == [waiters[0].result()]
-        assert [requests.count(each) for each in ("wake", "forward", "replicate")] == [1, 2, 2]
+        assert [requests.count(each) for each in ("wake", "forward")] == [1, 2]
+        # The pop is confirmed again if it takes another lane while the push is on its way.
+        assert requests.count("replicate") in (2, 3)
         for waiter in waiters:
             waiter.cancel()
         await asyncio.sleep(5)
