@@ -259,12 +259,12 @@ class MemoryLimiter:
         self._room = self._max_loan = 0
         """Bytes by which the pod raises the target, and the most that entries may have beyond max_memory."""
         self._recalled = 0
-        """Total of all bytes that entries have had to give back of their loan."""
+        """Total of all bytes that entries have had to give back of their loan, or near the ceiling."""
         self._span = max(MIN_SPAN_BYTES, account.max_bytes // SPAN_PART)
         self._span_start = self._guarded = self._gone = 0
         self._is_near_ceiling = False
         self._settled_connections = 0
-        """The bytes of the connections that were open when the process was last clear of its ceiling."""
+        """The bytes of the connections that were open when the process was last settled below its ceiling."""
         self._messages = 0
         """The bytes of messages at present. Their copies have a reserve, and so cost no entries."""
         self._yielded = 0.0
@@ -334,12 +334,12 @@ class MemoryLimiter:
         return self._account.evictable_bytes() + self._max_loan
 
     def _apply(self) -> None:
-        account, loan = self._account, self._account.loan
+        account, loan, before = self._account, self._account.loan, self._account.withheld
         withheld = int(self._withheld * account.max_bytes)
         if self._yielded:
             withheld = max(withheld, int(self._yielded * self._most_evictable()) - self._max_loan)
         account.withhold(withheld)
-        self._recalled += max(0, loan - account.loan)
+        self._recalled += max(0, withheld - before if self._yielded else loan - account.loan)
 
     def check(self, resident: Callable[[], int], in_flight: int = 0) -> bool:
         """Measures the process and reacts, if enough was written. Returns whether to call it again soon.
@@ -399,7 +399,7 @@ class MemoryLimiter:
         self._level = (resident() - others - self._room - self._doomed_bytes()) / account.max_bytes
         if self._pod is not None:
             self._keep_below_ceiling(resident)
-            if not self._is_near_ceiling:
+            if not (self._is_near_ceiling or self._compaction or self._doomed_bytes()):
                 self._settled_connections = self._connections.open_bytes()
 
     def _doomed_bytes(self) -> int:
