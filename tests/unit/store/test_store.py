@@ -554,7 +554,8 @@ def test_large_values_evict_no_hot_entries_where_there_were_small_ones(
             store.get_many(hot, 0)
         store.set(f"page:{number}", page)
         maintain(store, 0)
-    assert store.get_many(hot, 0).count(None) <= 4
+    # By the seed of the hashes, up to a tenth go. Without the merging of segments, it is half or more.
+    assert store.get_many(hot, 0).count(None) < len(hot) // 4
 
 
 def test_a_store_that_has_reserved_for_its_entries_is_split_by_the_first_of_them() -> None:
