@@ -12,7 +12,8 @@ from pydantic import ByteSize
 from cacheservice.resp.scripting import INTERPRETER
 from cacheservice.server.config import MIN_BUFFER_BYTES, MiB, Settings
 from cacheservice.server.process.control_group import ControlGroup
-from cacheservice.server.process.memory import SLACK_BYTES, PodMemory, resident_bytes
+from cacheservice.server.process.memory import SLACK_BYTES, resident_bytes
+from cacheservice.server.process.pod_limiter import PodMemory
 
 ENTRIES_FACTOR = 1.15
 """Upper bound of the resident memory for entries, as a multiple of max_memory."""

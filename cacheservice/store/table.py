@@ -10,6 +10,7 @@ from mypy_extensions import i16, i64
 
 from cacheservice.errors import EntryTooLarge
 from cacheservice.limits import MAX_KEY_BYTES
+from cacheservice.store.evacuation import MIN_MOVED_BYTES, Evacuation
 from cacheservice.store.slots import FIRST_SLOT, PAGE_SHIFT, PAGE_SLOTS, capacity_for
 
 SMALL_BYTES: Final = 512
@@ -35,6 +36,7 @@ FINGERPRINT_BITS: Final = 15
 _HASH_MASK: Final = (1 << FINGERPRINT_BITS) - 1
 _FREE: Final = -1
 _CACHE_LINE_BYTES: Final = 64
+_PADDING: Final = bytes(MIN_MOVED_BYTES)
 
 
 class Table:
@@ -223,9 +225,14 @@ class Table:
                 new_rows[new_row + _KEY_SIZE] = key_size
                 offset += key_size + size
                 copy.end += 1
-            copy._pages[copy.end - 1 >> PAGE_SHIFT] = b"".join(records)
             copy._shift_after(copy.end - 1, offset)
+            copy._pages[copy.end - 1 >> PAGE_SHIFT] = copy._padded(copy.end - 1, b"".join(records))
         return copy
+
+    def evacuate(self, evacuation: Evacuation) -> None:
+        """Lets it move the pages and the larger entries. Slots and contents stay the same."""
+        evacuation.move(self._pages)
+        evacuation.move(self._large)
 
     def _store_entry(self, slot: int, packed: bytes) -> bytes:
         """Records the entry's location, and returns the bytes for its page: the entry if small, else b""."""
@@ -255,9 +262,30 @@ class Table:
         """Replaces bytes `start` to `end` of the slot's page by `new`."""
         page = self._pages[slot >> PAGE_SHIFT]
         is_last = start == len(page)
-        self._pages[slot >> PAGE_SHIFT] = page + new if is_last else page[:start] + new + page[end:]
+        changed = page + new if is_last else page[:start] + new + page[end:]
         if len(new) != end - start:
             self._shift_after(slot, len(new) - (end - start))
+            if len(changed) < MIN_MOVED_BYTES or len(page) == MIN_MOVED_BYTES:
+                changed = self._padded(slot, changed)
+        self._pages[slot >> PAGE_SHIFT] = changed
+
+    def _padded(self, slot: int, page: bytes) -> bytes:
+        """Returns the slot's new page with the padding that it needs now. Its rows must be up to date.
+
+        A store of very small entries would otherwise lie in Python's own pools, which no `Evacuation` can
+        free. A page gets none if it would more than double, or if it has only the keys of larger entries.
+        """
+        rows, used, has_entries = self._rows, 0, False
+        first = slot >> PAGE_SHIFT << PAGE_SHIFT
+        for row in range(first * _FIELDS, (first + PAGE_SLOTS) * _FIELDS, _FIELDS):
+            if rows[row + _HASH] != _FREE:
+                size: int = rows[row + _SIZE]
+                key_size: int = rows[row + _KEY_SIZE]
+                used += key_size + max(0, size)
+                has_entries = has_entries or size > 0
+        if has_entries and MIN_MOVED_BYTES // 2 <= used < MIN_MOVED_BYTES:
+            return page[:used] + _PADDING[used:]
+        return page if len(page) == used else page[:used]
 
     def _shift_after(self, slot: int, distance: int) -> None:
         """Moves the offsets of the later slots of the same page, whether they have an entry or not."""

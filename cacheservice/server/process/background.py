@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -14,6 +15,7 @@ from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.shard.compression import TrainingJob
 from cacheservice.node.shard.shard import Shard
 from cacheservice.server.process.memory import ConnectionLoan, MemoryLimiter, NodeBuffers, resident_bytes
+from cacheservice.server.process.pod_limiter import PodLimiter
 from cacheservice.store import Store
 from cacheservice.store.expiry import TICK_MS
 from cacheservice.util.scheduler import ROUND_MS, Scheduler
@@ -102,30 +104,44 @@ async def enforce_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, sch
     """Keeps the memory of the whole process within its limit."""
     while True:
         await scheduler.pause("memory")
-        is_busy = limiter.check(lambda: resident_bytes() - buffers.used, buffers.used)
+        has_checked = limiter.check(lambda: resident_bytes() - buffers.used, buffers.used)
+        if not limiter.compact():
+            await (asyncio.sleep(_BUSY_SECONDS) if has_checked else scheduler.next_round())
+
+
+async def lend_pod_memory(limiter: PodLimiter, scheduler: Scheduler) -> None:
+    while True:
+        await scheduler.pause("memory")
+        is_busy = limiter.check()
         if not limiter.compact():
             await (asyncio.sleep(_BUSY_SECONDS) if is_busy else scheduler.next_round())
 
 
-async def guard_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, stores: Sequence[Store]) -> None:
-    """Calls `MemoryLimiter.guard` while the stores change, from the first write on.
+async def guard_pod_memory(limiter: PodLimiter, stores: Sequence[Store]) -> None:
+    """Calls `PodLimiter.guard` when the limiter asks for it, and while the stores change.
 
     It is no job of the scheduler: a burst of large values can fill a pod before upkeep has its turn.
     """
+    is_needed = asyncio.Event()
+    limiter.on_near_ceiling = is_needed.set
     while True:
-        await _next_resize(stores)
+        is_needed.clear()
+        with _on_next_resize(stores, is_needed.set):
+            await is_needed.wait()
         seen = -1
         while seen != (seen := sum(store.stats.written for store in stores)):
-            limiter.guard(lambda: resident_bytes() - buffers.used, buffers.used)
+            while limiter.guard():  # noqa: ASYNC110
+                await asyncio.sleep(0)
             await asyncio.sleep(_BUSY_SECONDS)
 
 
-async def _next_resize(stores: Sequence[Store]) -> None:
-    """Waits until the size of a store changes. Only that one write pays for it.
+@contextmanager
+def _on_next_resize(stores: Sequence[Store], notify: Callable[[], None]) -> Iterator[None]:
+    """Calls `notify` when the size of a store first changes. Only that one write pays for it.
 
     Nothing else may set `on_resize` meanwhile.
     """
-    resized, hooks = asyncio.Event(), [store.on_resize for store in stores]
+    hooks = [store.on_resize for store in stores]
 
     def restore() -> None:
         for store, hook in zip(stores, hooks, strict=True):
@@ -133,14 +149,14 @@ async def _next_resize(stores: Sequence[Store]) -> None:
 
     def notice(hook: Callable[[], None] | None) -> None:
         restore()
-        resized.set()
+        notify()
         if hook is not None:
             hook()
 
     for store, hook in zip(stores, hooks, strict=True):
         store.on_resize = partial(notice, hook)
     try:
-        await resized.wait()
+        yield
     finally:
         restore()
 

@@ -7,6 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from cacheservice.store.evacuation import MIN_MOVED_BYTES
 from cacheservice.store.slots import FIRST_SLOT, MAX_SLOTS, PAGE_SLOTS
 from cacheservice.store.table import LONGEST_KEY_BYTES, SMALL_BYTES, Table
 from tests.effort import examples
@@ -16,7 +17,7 @@ KEYS = st.sampled_from(ALL_KEYS)
 PACKED = st.binary(min_size=1, max_size=4) | st.builds(
     lambda byte, size: byte * size,
     st.binary(min_size=1, max_size=1),
-    st.integers(SMALL_BYTES - 1, SMALL_BYTES + 2),
+    st.integers(SMALL_BYTES - 1, SMALL_BYTES + 2) | st.integers(25, 80) | st.integers(230, MIN_MOVED_BYTES),
 )
 
 
@@ -71,8 +72,15 @@ class TableAgainstDict(RuleBasedStateMachine):
 
     @invariant()
     def keeps_nothing_else(self) -> None:
-        size = sum(len(key.encode()) + len(packed) for key, (_, packed) in self.model.items())
-        assert sum(map(len, self.table._pages + self.table._large)) == size
+        large = [packed for _, packed in self.model.values() if len(packed) > SMALL_BYTES]
+        assert sorted(filter(None, self.table._large)) == sorted(large)
+        for number, page in enumerate(self.table._pages):
+            held = {key: packed for key, (slot, packed) in self.model.items() if slot // PAGE_SLOTS == number}
+            small = sum(len(packed) for packed in held.values() if len(packed) <= SMALL_BYTES)
+            size = small + len("".join(held).encode())
+            assert len(page) == (
+                max(size, MIN_MOVED_BYTES) if small and 2 * size >= MIN_MOVED_BYTES else size
+            )
         assert self.table.end <= FIRST_SLOT + len(ALL_KEYS)
         assert len(self.table._large) <= len(ALL_KEYS)
 
