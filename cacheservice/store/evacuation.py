@@ -1,4 +1,4 @@
-"""Moves entries out of a part of the heap, so that its pages can be returned to the operating system."""
+"""Moves entries out of a stripe of the heap, so that its pages can be returned to the operating system."""
 
 from __future__ import annotations
 
@@ -7,10 +7,9 @@ from typing import Final
 
 from cacheservice.store.bounds import BYTES_PER_STEP
 
-REGION_SHIFT: Final = 21
-"""A region of the address space has 2 MiB, the size of a huge page."""
-PARTS: Final = 32
-"""An evacuation empties one region in so many."""
+BLOCK_SHIFT: Final = 21
+STRIPES: Final = 32
+"""The address space consists of blocks of 2 MiB, the size of a huge page. A stripe is every 32nd of them."""
 MIN_MOVED_BYTES: Final = 480
 """A smaller `bytes` object is in Python's own pools, which cannot be returned page by page."""
 MAX_MOVED_BYTES: Final = 32 << 10
@@ -22,25 +21,25 @@ ITEMS_PER_STEP: Final = 2_000
 
 
 class Evacuation:
-    """Empties the regions whose number leaves the remainder `turn` when divided by PARTS.
+    """Empties the stripe with the number `turn`, modulo STRIPES.
 
     Entries are evicted from all over the heap, and each leaves a hole that is too small for a large value,
-    and that frees no page. Copying the entries of some regions fills the holes in the others, as in a
+    and that frees no page. Copying the entries of one stripe fills the holes in the others, as in a
     garbage collector (Detlefs, Flood, Heller and Printezis, "Garbage-First Garbage Collection", ISMM 2004).
 
-    It is malloc that places a copy. So the originals, and copies that land in those regions, are kept until
+    It is malloc that places a copy. So the originals, and copies that land in the stripe, are kept until
     `release`: otherwise the next copy would take their place.
     """
 
     def __init__(self, turn: int) -> None:
         self.moved_bytes = 0
-        self._remainder = turn % PARTS
+        self._stripe = turn % STRIPES
         self._kept: dict[int, list[bytes]] = {}
-        """By region."""
+        """By block."""
         self._seen = self._moved_before = 0
 
     def move(self, objects: list[bytes]) -> None:
-        """Replaces the items that lie in the regions by equal ones elsewhere. Skips subclasses of `bytes`."""
+        """Replaces the items that lie in the stripe by equal ones elsewhere. Skips subclasses of `bytes`."""
         self._seen += len(objects)
         for index, each in enumerate(objects):
             if self._covers(each) and MIN_MOVED_BYTES <= len(each) <= MAX_MOVED_BYTES and type(each) is bytes:
@@ -54,18 +53,18 @@ class Evacuation:
         return True
 
     def release(self) -> Iterator[None]:
-        """Frees what was kept, one region in each step."""
+        """Frees what was kept, one block in each step."""
         while self._kept:
             self._kept.popitem()
             yield
 
     def _covers(self, item: bytes) -> bool:
-        return id(item) >> REGION_SHIFT & PARTS - 1 == self._remainder
+        return id(item) >> BLOCK_SHIFT & STRIPES - 1 == self._stripe
 
     def _moved(self, item: bytes) -> bytes:
-        """Returns the item itself if malloc offers only places in the regions."""
+        """Returns the item itself if malloc offers only places in the stripe."""
         for _ in range(MAX_ATTEMPTS):
-            copy = b"".join((item, b""))
+            copy = b"".join((item, b""))  # bytes(item) and item[:] would return the same object.
             if not self._covers(copy):
                 self._keep(item)
                 self.moved_bytes += len(item)
@@ -74,4 +73,4 @@ class Evacuation:
         return item
 
     def _keep(self, item: bytes) -> None:
-        self._kept.setdefault(id(item) >> REGION_SHIFT, []).append(item)
+        self._kept.setdefault(id(item) >> BLOCK_SHIFT, []).append(item)

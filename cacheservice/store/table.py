@@ -36,7 +36,18 @@ FINGERPRINT_BITS: Final = 15
 _HASH_MASK: Final = (1 << FINGERPRINT_BITS) - 1
 _FREE: Final = -1
 _CACHE_LINE_BYTES: Final = 64
-_PADDING: Final = bytes(MIN_MOVED_BYTES)
+_ZEROS: Final = bytes(MIN_MOVED_BYTES)
+
+
+class Padding:
+    def __init__(self) -> None:
+        self.is_on = False
+
+
+PADDING: Final = Padding()
+"""Whether the pages of very small entries are padded to MIN_MOVED_BYTES, so that an `Evacuation` can move
+them. That takes up to 30 bytes for each entry which are not counted, so only a process that evacuates, and
+measures itself, turns it on."""
 
 
 class Table:
@@ -230,7 +241,7 @@ class Table:
         return copy
 
     def evacuate(self, evacuation: Evacuation) -> None:
-        """Lets it move the pages and the larger entries. Slots and contents stay the same."""
+        """Moves the pages and larger entries that lie in its stripe. Slots and contents stay the same."""
         evacuation.move(self._pages)
         evacuation.move(self._large)
 
@@ -272,9 +283,10 @@ class Table:
     def _padded(self, slot: int, page: bytes) -> bytes:
         """Returns the slot's new page with the padding that it needs now. Its rows must be up to date.
 
-        A store of very small entries would otherwise lie in Python's own pools, which no `Evacuation` can
-        free. A page gets none if it would more than double, or if it has only the keys of larger entries.
+        It gets none if it would more than double, or if it has only the keys of larger entries.
         """
+        if not PADDING.is_on:
+            return page
         rows, used, has_entries = self._rows, 0, False
         first = slot >> PAGE_SHIFT << PAGE_SHIFT
         for row in range(first * _FIELDS, (first + PAGE_SLOTS) * _FIELDS, _FIELDS):
@@ -284,8 +296,8 @@ class Table:
                 used += key_size + max(0, size)
                 has_entries = has_entries or size > 0
         if has_entries and MIN_MOVED_BYTES // 2 <= used < MIN_MOVED_BYTES:
-            return page[:used] + _PADDING[used:]
-        return page if len(page) == used else page[:used]
+            return page[:used] + _ZEROS[used:]
+        return page[:used]
 
     def _shift_after(self, slot: int, distance: int) -> None:
         """Moves the offsets of the later slots of the same page, whether they have an entry or not."""

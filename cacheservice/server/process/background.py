@@ -129,7 +129,8 @@ async def guard_pod_memory(limiter: PodLimiter, stores: Sequence[Store]) -> None
         with _on_next_resize(stores, is_needed.set):
             await is_needed.wait()
         seen = -1
-        while seen != (seen := sum(store.stats.written for store in stores)):
+        while (written := sum(store.stats.written for store in stores)) != seen:
+            seen = written
             while limiter.guard():  # noqa: ASYNC110
                 await asyncio.sleep(0)
             await asyncio.sleep(_BUSY_SECONDS)

@@ -1,8 +1,8 @@
 """Keeps the resident memory of the whole process within its limit, including fragmentation.
 
 Memory has four separate budgets: max_memory, which the `MemoryAccount` divides, requests and responses in
-flight, connections, and the program (SLACK_BYTES). This file keeps them apart if max_memory is set by hand.
-Otherwise evictable entries get what the others leave unused; see pod_limiter.py.
+flight, connections, and the program (SLACK_BYTES). `MemoryLimiter` keeps them apart on a node without a loan.
+With one, evictable entries get what the others leave unused; see pod_limiter.py.
 """
 
 from __future__ import annotations
@@ -134,11 +134,11 @@ class ConnectionMemory:
         self._each_bytes = each_bytes
         self._max_bytes = max_bytes
 
-    def measure(self) -> None:
-        self.bytes = max(self.bytes, min(self._max_bytes, self.open_bytes()))
-
-    def open_bytes(self) -> int:
-        return self.count() * self._each_bytes
+    def measure(self) -> int:
+        """Updates `bytes`, and returns the estimate for all connections that are open now."""
+        size = self.count() * self._each_bytes
+        self.bytes = max(self.bytes, min(self._max_bytes, size))
+        return size
 
 
 class ConnectionLoan:

@@ -18,7 +18,7 @@ from cacheservice.server.process.memory import (
 from cacheservice.store import Store
 from cacheservice.store.account import MemoryAccount
 from cacheservice.store.bounds import HEADROOM
-from cacheservice.store.evacuation import PARTS, Evacuation
+from cacheservice.store.evacuation import STRIPES, Evacuation
 from cacheservice.store.segment import MAX_ENTRIES
 from cacheservice.v1.admin_pb2 import Problem
 
@@ -28,20 +28,23 @@ fifths of what is unused."""
 REVIEW_MS = 1_000
 REVIEW_PART = 256
 """The loan is reviewed at this interval, and when this part of max_memory has been taken or freed."""
-SPAN_PART = 32
-MIN_SPAN_BYTES = 8 << 20
-"""The last growth below the ceiling, for which all evictable entries go: one part in so many of max_memory,
-and at least these bytes."""
+ZONE_PART = 32
+MIN_ZONE_BYTES = 8 << 20
+"""Width of the zone below the ceiling across which the limit of evictable entries falls to its minimum: one
+part in so many of max_memory, and at least these bytes."""
+GUARD_NS = 1_000_000
+GUARD_GROWTH = 256
+"""CPU time for which `guard` frees memory at the start of that zone, and the factor by which it grows over
+each width of the zone: 16 ms in the middle, a quarter of a second at the ceiling, and seconds above it."""
 MIN_SEGMENTS_PER_TRIM = 32
-GUARD_NS = 20_000_000
-"""CPU time for which a process in the middle of that span frees memory before it serves requests again."""
+"""A compaction copies at least so many segments between two calls of malloc_trim."""
 
 
 class PodMemory(NamedTuple):
     """The bounds of a loan to the entries, in bytes."""
 
     process_limit: Callable[[], int]
-    """Measures the size of the process, without messages in flight, from which it would use the reserves."""
+    """Measures how large the process may be, without its messages, and leave buffers and scripts theirs."""
     max_target: int
     """The size that it should not usually exceed, which leaves a margin for the kernel and for others."""
     copy_bytes: int
@@ -53,11 +56,11 @@ class PodMemory(NamedTuple):
 class PodLimiter:
     """Sets the limit of the evictable entries by the size of the process.
 
-    They get max_memory, and LOAN_GAIN times the distance of the process from its target. Over the last span
-    below the pod's ceiling, their limit falls to its minimum. It depends only on the present size, and does
-    not add up an excess: that would empty the store if evictions freed no pages.
+    They get max_memory, and LOAN_GAIN times the bytes by which the process is below its target. Across a
+    zone below the pod's ceiling, their limit falls to its minimum. This is a proportional controller: an
+    integral term would empty the store if evictions freed no pages.
 
-    They seldom free any, so the limit falls in steps. Whenever enough holes have arisen, it stays as it is
+    Evictions seldom do, so the limit falls in steps. Whenever enough holes have arisen, it stays as it is
     while an `Evacuation` turns them into free pages. So entries go only for memory that is in use.
     """
 
@@ -83,9 +86,9 @@ class PodLimiter:
         self._account, self._pod, self._clock, self._connections = account, pod, clock, connections
         self._resident, self._in_flight, self._lazy_free = resident, in_flight, lazy_free
         self._slack = SLACK_BYTES + region_bytes
-        self._span = max(MIN_SPAN_BYTES, account.max_bytes // SPAN_PART)
+        self._zone = max(MIN_ZONE_BYTES, account.max_bytes // ZONE_PART)
         self._least_step = account.max_bytes // REVIEW_PART
-        self._target = self._span_start = self._max_loan = 0
+        self._target = self._zone_start = self._max_loan = 0
         self._review_at = self._reviewed_size = self._reviewed_freed = 0
         self._is_recalling = False
         """Whether the limit has yet to fall further."""
@@ -96,13 +99,13 @@ class PodLimiter:
         self._turns = count()
         self._evacuation: Iterator[None] | None = None
         self._compaction: Iterator[None] | None = None
-        self._copies = 0
-        """The bytes by which the running evacuation has enlarged the process, until it frees its regions."""
+        self._evacuation_growth = 0
+        """The bytes by which the running evacuation has enlarged the process, until it frees its stripe."""
         self._review()
 
     def check(self) -> bool:
-        """Reviews the loan if that is due. Returns whether to call it again soon, and not just regularly."""
-        if self._depth() > 0:
+        """Reviews the loan if that is due, and may ask for `guard`. Returns whether to call it again soon."""
+        if self._pressure() > 0:
             self.on_near_ceiling()
         return self._review_if_due() or self._is_recalling
 
@@ -113,21 +116,21 @@ class PodLimiter:
                 self._evacuation, self._review_at = None, 0
         elif self._compaction is not None:
             if next(self._compaction, False) is False:
-                self._compaction, self._evacuation = None, self._evacuate_parts()
+                self._compaction, self._evacuation = None, self._evacuate_stripes()
         else:
             return False
         return True
 
     def guard(self) -> bool:
-        """Does upkeep's work near the ceiling, for longer the nearer it is, and above it until it is below.
+        """Does upkeep's work near the ceiling, for longer the larger the process is.
 
         Upkeep has only a share of the time, and large values can be written faster than small ones are
         evicted and moved. Call it about every 10 ms while entries are written, and again in the loop's next
         iteration if it returns True.
         """
         began = self._clock.cpu_ns()
-        while (depth := self._depth() - self._copies / self._span) > 0:
-            if (self._clock.cpu_ns() - began) * (1 - depth) > GUARD_NS * depth:
+        while (pressure := self._pressure() - self._evacuation_growth / self._zone) > 0:
+            if self._clock.cpu_ns() - began > GUARD_NS * GUARD_GROWTH ** min(pressure, 4):
                 return True
             if self._lazy_free(self._clock.now_ms()):
                 continue
@@ -159,19 +162,19 @@ class PodLimiter:
     def _review(self) -> None:
         account = self._account
         self._measure_pod()
-        size, depth = self._size(), self._depth()
+        size, pressure = self._size(), self._pressure()
         self._review_at = self._clock.now_ms() + REVIEW_MS
         self._reviewed_size, self._reviewed_freed = size, self._freed()
         self._least_overhead = min(self._least_overhead, self._overhead())
-        holes_cost_entries = depth > 0 or LOAN_GAIN * (self._target - size) <= self._max_loan
-        if holes_cost_entries and self._holes() >= self._part_bytes():
-            self._evacuation = self._evacuate()
+        holes_cost_entries = pressure > 0 or LOAN_GAIN * (self._target - size) <= self._max_loan
+        if holes_cost_entries and self._holes() >= self._stripe_bytes():
+            self._evacuation = self._reclaim_holes()
             return
         everything = account.evictable_bytes() + self._max_loan
-        near_ceiling = depth * everything - self._max_loan
+        near_ceiling = pressure * everything - self._max_loan
         wanted = max(
-            min(0, self._balance(LOAN_GAIN * (size - self._target), LOAN_GAIN)),
-            min(self._balance(near_ceiling, everything / self._span), account.evictable_bytes()),
+            min(0, self._steady_state(LOAN_GAIN * (size - self._target), LOAN_GAIN)),
+            min(self._steady_state(near_ceiling, everything / self._zone), account.evictable_bytes()),
             -self._max_loan,
         )
         # A larger step would get writes refused. A part that has nothing to evict must not stop the others.
@@ -179,11 +182,10 @@ class PodLimiter:
         self._is_recalling = wanted - account.withheld >= self._least_step
         withhold(account, min(wanted, account.withheld + step))
 
-    def _balance(self, withheld: float, gain: float) -> int:
-        """Returns what a rule will withhold once the entries, and with them the process, have adjusted.
+    def _steady_state(self, withheld: float, gain: float) -> int:
+        """Returns the fixed point of a rule that withholds so much now, and `gain` times any growth.
 
-        It asks for `withheld` bytes now, and `gain` more for each byte of growth. Granting that would
-        overshoot, so that entries would be evicted and evacuated again and again.
+        Its present output would overshoot, so that entries would be evicted and evacuated again and again.
         """
         free = min(part.limit - part.bytes for part in self._account.parts if part.evicts)
         when_full = self._account.withheld + max(0, free)
@@ -196,70 +198,70 @@ class PodLimiter:
         # Entries that are swapped out, or not written yet, must not make room for more than could fit.
         most = min(self._target - self._slack, pod.max_entry_bytes())
         self._max_loan = max(0, most - self._fillable_bytes())
-        connections.measure()
-        was_open, self._open = self._open, connections.open_bytes()
+        was_open, self._open = self._open, connections.measure()
         self._closed += max(0, was_open - self._open)
-        self._span_start = max(
-            limit - pod.copy_bytes - self._span,
+        self._zone_start = max(
+            limit - pod.copy_bytes - self._zone,
             # A neighbour must not empty the store: it only keeps the process from growing.
-            min(self._span_start, self._size()),
+            min(self._zone_start, self._size()),
             int(MAX_GROWTH * account.max_bytes) + self._slack + connections.bytes,
         )
 
-    def _evacuate(self) -> Iterator[None]:
+    def _reclaim_holes(self) -> Iterator[None]:
         """Returns holes to the system by the cheapest means that works, and then forgets the rest."""
         return_free_memory()
-        if self._holes() >= self._part_bytes() // 2:
-            yield from self._evacuate_parts()
-        if self._holes() >= self._part_bytes() // 2 and self._compaction is None:
-            # They are free slots in the store's tables and pages. That takes too long to hold the limit.
+        if self._holes() >= self._stripe_bytes() // 2:
+            yield from self._evacuate_stripes()
+        if self._holes() >= self._stripe_bytes() // 2 and self._compaction is None:
+            # They are free slots in the store's tables and pages. Closing them is too slow to wait for.
             self._compaction = self._compact_segments()
         self._least_overhead, self._freed_before = self._overhead(), self._freed()
 
     def _compact_segments(self) -> Iterator[None]:
-        """The copies take new pages, so the old ones are returned up to about PARTS times meanwhile."""
+        """The copies take new pages, so the old ones are returned up to about STRIPES times meanwhile."""
         parts = self._account.parts
-        pause = max(MIN_SEGMENTS_PER_TRIM, sum(map(len, parts)) // MAX_ENTRIES // PARTS)
+        pause = max(MIN_SEGMENTS_PER_TRIM, sum(map(len, parts)) // MAX_ENTRIES // STRIPES)
         for number, _ in enumerate(chain.from_iterable(part.compact() for part in parts), 1):
             if number % pause == 0:
                 return_free_memory()
             yield
 
-    def _evacuate_parts(self) -> Iterator[None]:
-        """Evacuates one part of the heap after the other, until that gains nothing or changes nothing.
+    def _evacuate_stripes(self) -> Iterator[None]:
+        """Evacuates one stripe after the other, until that gains nothing, or the overhead stays the same.
 
-        It seems to gain without end if it takes the holes that new entries would have filled.
+        Under steady writes each would seem to gain, because it fills the holes that new entries would have.
         """
-        before = self._overhead()
-        while (yield from self._evacuate_part()):
+        for _ in range(STRIPES):
+            before = self._overhead()
+            has_gained = yield from self._evacuate_stripe()
             self._measure_pod()
-            if abs(before - (before := self._overhead())) < self._part_bytes() // 4:
+            if not has_gained or abs(self._overhead() - before) < self._stripe_bytes() // 4:
                 return
 
-    def _evacuate_part(self) -> Generator[None, None, bool]:
+    def _evacuate_stripe(self) -> Generator[None, None, bool]:
         """Returns whether the process has shrunk by at least half of what was moved.
 
         Only the steps are measured, and not the requests between them.
         """
         evacuation, size = Evacuation(next(self._turns)), self._size()
         for _ in chain.from_iterable(part.evacuate(evacuation) for part in self._account.parts):
-            self._copies += self._size() - size
-            if self._copies > self._part_bytes() // 4 and self._depth() >= 1:
+            self._evacuation_growth += self._size() - size
+            if self._evacuation_growth > self._stripe_bytes() // 4 and self._pressure() >= 1:
                 break
             yield
             size = self._size()
         yield from evacuation.release()
         size = self._size()
         return_free_memory()
-        gain, self._copies = size - self._size() - self._copies, 0
-        return gain >= max(evacuation.moved_bytes // 2, self._part_bytes() // 16)
+        gain, self._evacuation_growth = size - self._size() - self._evacuation_growth, 0
+        return gain >= max(evacuation.moved_bytes // 2, self._stripe_bytes() // 16)
 
     def _size(self) -> int:
         return self._resident() - self._in_flight()
 
-    def _depth(self) -> float:
-        """Returns the fraction of the span that the process takes; 1 is the ceiling."""
-        return (self._size() - self._span_start) / self._span
+    def _pressure(self) -> float:
+        """Returns where the process is in the zone below the ceiling: 0 at its start, and 1 at its end."""
+        return (self._size() - self._zone_start) / self._zone
 
     def _overfull(self) -> list[Store]:
         return [part for part in self._account.parts if part.evicts and part.bytes > part.limit and len(part)]
@@ -276,9 +278,9 @@ class PodLimiter:
         """Estimates the memory that was freed since the last evacuation, and neither reused nor returned."""
         return min(self._overhead() - self._least_overhead, self._freed() - self._freed_before)
 
-    def _part_bytes(self) -> int:
+    def _stripe_bytes(self) -> int:
         """Returns about what one `Evacuation` can free."""
-        return (self._account.max_bytes + self._max_loan) // PARTS
+        return (self._account.max_bytes + self._max_loan) // STRIPES
 
     def _fillable_bytes(self) -> int:
         """Returns max_memory without the HEADROOM that is free, which the account gives to no entries."""

@@ -5,11 +5,11 @@ from sys import getrefcount
 
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from cacheservice.store.evacuation import MIN_MOVED_BYTES
 from cacheservice.store.slots import FIRST_SLOT, MAX_SLOTS, PAGE_SLOTS
-from cacheservice.store.table import LONGEST_KEY_BYTES, SMALL_BYTES, Table
+from cacheservice.store.table import LONGEST_KEY_BYTES, PADDING, SMALL_BYTES, Table
 from tests.effort import examples
 
 ALL_KEYS = ["", "\0", "ключ", "🔑", *("k" * length for length in range(1, 20))]
@@ -31,6 +31,13 @@ class TableAgainstDict(RuleBasedStateMachine):
         super().__init__()
         self.table = Table()
         self.model: dict[str, tuple[int, bytes]] = {}
+
+    @initialize(is_padded=st.booleans())
+    def choose_padding(self, is_padded: bool) -> None:
+        PADDING.is_on = is_padded
+
+    def teardown(self) -> None:
+        PADDING.is_on = False
 
     @rule(key=KEYS, packed=PACKED)
     def write(self, key: str, packed: bytes) -> None:
@@ -78,9 +85,8 @@ class TableAgainstDict(RuleBasedStateMachine):
             held = {key: packed for key, (slot, packed) in self.model.items() if slot // PAGE_SLOTS == number}
             small = sum(len(packed) for packed in held.values() if len(packed) <= SMALL_BYTES)
             size = small + len("".join(held).encode())
-            assert len(page) == (
-                max(size, MIN_MOVED_BYTES) if small and 2 * size >= MIN_MOVED_BYTES else size
-            )
+            is_padded = PADDING.is_on and small and 2 * size >= MIN_MOVED_BYTES
+            assert len(page) == (max(size, MIN_MOVED_BYTES) if is_padded else size)
         assert self.table.end <= FIRST_SLOT + len(ALL_KEYS)
         assert len(self.table._large) <= len(ALL_KEYS)
 

@@ -19,23 +19,24 @@ from cacheservice.server.process import pod_limiter
 from cacheservice.server.process.background import guard_pod_memory
 from cacheservice.server.process.memory import SLACK_BYTES, ConnectionMemory
 from cacheservice.server.process.pod_limiter import (
+    GUARD_GROWTH,
     GUARD_NS,
     LOAN_GAIN,
-    MIN_SPAN_BYTES,
+    MIN_ZONE_BYTES,
     REVIEW_MS,
     PodLimiter,
     PodMemory,
 )
 from cacheservice.store import Entry, Store, pack
 from cacheservice.store.account import MemoryAccount
-from cacheservice.store.evacuation import MAX_MOVED_BYTES, PARTS, Evacuation
+from cacheservice.store.evacuation import MAX_MOVED_BYTES, STRIPES, Evacuation
 
 MAX_MEMORY = 100 * MiB
 SHARE = 20 * MiB
 TARGET = SLACK_BYTES + 200 * MiB
-CEILING = TARGET + MIN_SPAN_BYTES
+CEILING = TARGET + MIN_ZONE_BYTES
 COPIES = 20 * MiB
-PART = 200 * MiB // PARTS
+STRIPE = 200 * MiB // STRIPES
 VALUE = pack(Entry(bytes(MAX_MOVED_BYTES), 1, 0))
 """All entries share it, and no evacuation really copies it."""
 
@@ -53,7 +54,7 @@ class Process:
         self.others = others
         """The bytes of other processes in the pod."""
         self.extra = self.in_flight = self.connections = self.unfreed = self.evacuations = self.reviews = 0
-        self.gain = PART
+        self.gain = STRIPE
         """The most that an evacuation returns."""
         self.takes_holes = False
         """Whether new entries need as many new pages as an evacuation has returned."""
@@ -188,7 +189,7 @@ def test_entries_that_are_never_evicted_get_all_their_room_back(full: Process, a
 def test_large_values_cost_only_their_own_size_although_they_cannot_use_the_holes(full: Process) -> None:
     before = full.held
     assert full.write(30 * MiB, are_large=True) < TARGET
-    assert full.held > before - PART
+    assert full.held > before - STRIPE
 
 
 def test_connections_cost_only_their_own_size_and_give_it_back(full: Process) -> None:
@@ -198,7 +199,7 @@ def test_connections_cost_only_their_own_size_and_give_it_back(full: Process) ->
     assert full.resident() < TARGET
     full.connections = 0
     full.rest()
-    assert full.cache.limit > before - PART
+    assert full.cache.limit > before - STRIPE
 
 
 def test_holes_that_cost_no_entries_stay(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -220,8 +221,8 @@ def test_holes_that_cannot_be_returned_cost_the_loan_and_no_more(full: Process) 
 
 def test_evacuations_end_if_they_only_take_the_holes_from_new_entries(full: Process) -> None:
     full.takes_holes = True
-    full.write(2 * PART, are_large=True)
-    assert 0 < full.evacuations < PARTS
+    full.write(2 * STRIPE, are_large=True)
+    assert 0 < full.evacuations < STRIPES
 
 
 def test_the_loan_is_recalled_without_writes_and_comes_back(full: Process) -> None:
@@ -230,7 +231,7 @@ def test_the_loan_is_recalled_without_writes_and_comes_back(full: Process) -> No
     assert full.resident() < CEILING + COPIES - full.others
     full.others = 0
     full.rest()
-    assert full.cache.limit > before - PART
+    assert full.cache.limit > before - STRIPE
 
 
 def test_no_write_is_refused_while_the_loan_is_recalled(full: Process) -> None:
@@ -247,7 +248,7 @@ def test_messages_cost_no_entries(full: Process) -> None:
     assert full.held == pytest.approx(before, rel=0.001)
 
 
-@pytest.mark.parametrize("gain", [PART, 0])
+@pytest.mark.parametrize("gain", [STRIPE, 0])
 def test_a_neighbour_costs_the_loan_and_no_more(full: Process, gain: int) -> None:
     full.gain, full.others = gain, 1 << 30
     full.rest()
@@ -255,7 +256,7 @@ def test_a_neighbour_costs_the_loan_and_no_more(full: Process, gain: int) -> Non
     assert full.account.withheld == pytest.approx(0, abs=MiB)
 
 
-@pytest.mark.parametrize(("gain", "least"), [(PART, MAX_MEMORY), (0, 0)])
+@pytest.mark.parametrize(("gain", "least"), [(STRIPE, MAX_MEMORY), (0, 0)])
 def test_a_flood_stays_below_the_ceiling_although_upkeep_gets_no_turn(
     full: Process, gain: int, least: int
 ) -> None:
@@ -270,11 +271,18 @@ def test_no_entry_goes_for_those_that_are_about_to_be_freed(full: Process) -> No
     assert (full.resident() < CEILING, full.held) == (True, before)
 
 
-def test_requests_wait_only_briefly_in_the_middle_of_the_span(full: Process) -> None:
-    full.gain, full.extra = 0, TARGET + MIN_SPAN_BYTES // 2 - full.resident()
+def test_requests_wait_only_briefly_in_the_middle_of_the_zone(full: Process) -> None:
+    full.gain, full.extra = 0, TARGET + MIN_ZONE_BYTES // 2 - full.resident()
     began = full.clock.cpu_ns()
     assert full.limiter.guard(), "it has more to do"
-    assert full.clock.cpu_ns() - began <= GUARD_NS + 3 * SIMULATED_STEP_NS
+    assert full.clock.cpu_ns() - began <= GUARD_NS * GUARD_GROWTH**0.5 + 3 * SIMULATED_STEP_NS
+
+
+def test_the_guard_ends_if_a_process_at_the_start_of_the_zone_has_nothing_to_free(full: Process) -> None:
+    full.gain, full.others = 0, 1 << 30
+    full.rest()
+    full.extra = 4_096
+    assert not full.limiter.guard()
 
 
 def test_a_process_that_evictions_do_not_shrink_says_so(full: Process) -> None:
