@@ -89,7 +89,7 @@ class PodLimiter:
         self._zone = max(MIN_ZONE_BYTES, account.max_bytes // ZONE_PART)
         self._least_step = account.max_bytes // REVIEW_PART
         self._target = self._zone_start = self._max_loan = 0
-        self._review_at = self._reviewed_size = self._reviewed_freed = 0
+        self._review_at = self._reviewed_size = self._reviewed_turnover = 0
         self._is_recalling = False
         """Whether the limit has yet to fall further."""
         self._open = self._closed = 0
@@ -152,7 +152,7 @@ class PodLimiter:
         is_due = self._evacuation is None and (
             self._clock.now_ms() >= self._review_at
             or abs(self._size() - self._reviewed_size) >= self._least_step
-            or self._freed() - self._reviewed_freed >= self._least_step
+            or self._turnover() - self._reviewed_turnover >= self._least_step
             or (self._is_recalling and not self._overfull())
         )
         if is_due:
@@ -164,7 +164,7 @@ class PodLimiter:
         self._measure_pod()
         size, pressure = self._size(), self._pressure()
         self._review_at = self._clock.now_ms() + REVIEW_MS
-        self._reviewed_size, self._reviewed_freed = size, self._freed()
+        self._reviewed_size, self._reviewed_turnover = size, self._turnover()
         self._least_overhead = min(self._least_overhead, self._overhead())
         holes_cost_entries = pressure > 0 or LOAN_GAIN * (self._target - size) <= self._max_loan
         if holes_cost_entries and self._holes() >= self._stripe_bytes():
@@ -172,9 +172,10 @@ class PodLimiter:
             return
         everything = account.evictable_bytes() + self._max_loan
         near_ceiling = pressure * everything - self._max_loan
+        most = min(max(0, near_ceiling), account.evictable_bytes())
         wanted = max(
             min(0, self._steady_state(LOAN_GAIN * (size - self._target), LOAN_GAIN)),
-            min(self._steady_state(near_ceiling, everything / self._zone), account.evictable_bytes()),
+            min(self._steady_state(near_ceiling, everything / self._zone), int(most)),
             -self._max_loan,
         )
         # A larger step would get writes refused. A part that has nothing to evict must not stop the others.
@@ -188,7 +189,9 @@ class PodLimiter:
         Its present output would overshoot, so that entries would be evicted and evacuated again and again.
         """
         free = min(part.limit - part.bytes for part in self._account.parts if part.evicts)
-        when_full = self._account.withheld + max(0, free)
+        when_full = self._account.withheld + max(
+            0, free - max(0, self._holes())
+        )  # New entries fill holes first.
         return int(when_full + (withheld - when_full) / (1 + gain))
 
     def _measure_pod(self) -> None:
@@ -273,6 +276,9 @@ class PodLimiter:
     def _freed(self) -> int:
         """Returns the total of the bytes of all entries and connections that have gone."""
         return sum(part.stats.written - part.bytes for part in self._account.parts) + self._closed
+
+    def _turnover(self) -> int:
+        return sum(part.stats.written for part in self._account.parts) + self._freed()
 
     def _holes(self) -> int:
         """Estimates the memory that was freed since the last evacuation, and neither reused nor returned."""

@@ -210,6 +210,17 @@ def test_holes_that_cost_no_entries_stay(monkeypatch: pytest.MonkeyPatch) -> Non
     assert process.evacuations == 0
 
 
+@pytest.mark.parametrize("gain", [STRIPE, 0])
+def test_an_emptied_node_is_no_problem_and_has_room_for_what_it_held(full: Process, gain: int) -> None:
+    before, full.gain = full.held, gain
+    full.cache.pop_many(list(full.cache))
+    full.rest()
+    assert full.account.withheld <= 0
+    evictions = full.cache.stats.evictions
+    full.write(before - STRIPE)
+    assert full.cache.stats.evictions == evictions
+
+
 def test_holes_that_cannot_be_returned_cost_the_loan_and_no_more(full: Process) -> None:
     full.gain, full.extra = 0, TARGET - full.resident()
     full.write(2 * MAX_MEMORY)
