@@ -15,7 +15,7 @@ import pytest
 
 from cacheservice.clock import SIMULATED_STEP_NS, ManualClock
 from cacheservice.server.config import MiB
-from cacheservice.server.process import pod_limiter
+from cacheservice.server.process import defragmenter
 from cacheservice.server.process.background import guard_pod_memory
 from cacheservice.server.process.memory import SLACK_BYTES, ConnectionMemory
 from cacheservice.server.process.pod_limiter import (
@@ -58,10 +58,12 @@ class Process:
         """The most that an evacuation returns."""
         self.takes_holes = False
         """Whether new entries need as many new pages as an evacuation has returned."""
+        self.free_pages = self.most_free_pages = self.trims = 0
+        """Memory that a trim returns, and that writes take again, up to the second number."""
         self._heap = self._large = self._returnable = self._returned = 0
         self._numbers = count()
-        patch.setattr(pod_limiter, "Evacuation", self._evacuation)
-        patch.setattr(pod_limiter, "return_free_memory", self._trim)
+        patch.setattr(defragmenter, "Evacuation", self._evacuation)
+        patch.setattr(defragmenter, "return_free_memory", self._trim)
         self.limiter = PodLimiter(
             self.account,
             PodMemory(self._process_limit, TARGET, COPIES, lambda: volume),
@@ -80,7 +82,15 @@ class Process:
     def resident(self) -> int:
         self._large = min(self._large, self.held)
         self._heap = max(self._heap, self.held - self._large + self.connections * MiB)
-        return SLACK_BYTES + self._heap + self._large + self.extra + self.unfreed + self.in_flight
+        return (
+            SLACK_BYTES
+            + self._heap
+            + self._large
+            + self.extra
+            + self.free_pages
+            + self.unfreed
+            + self.in_flight
+        )
 
     def write(self, size: int, store: Store | None = None, *, are_large: bool = False) -> int:
         """Upkeep keeps pace. Returns the largest size of the process meanwhile."""
@@ -91,6 +101,9 @@ class Process:
         for number in range(size // len(VALUE)):
             (self.cache if store is None else store).set(f"key:{next(self._numbers)}", VALUE)
             self._large += are_large * len(VALUE)
+            self.free_pages = min(self.most_free_pages, self.free_pages + len(VALUE))
+            if self.takes_holes:
+                self._heap, self._returned = self._heap + self._returned, 0
             if number % 16 == 0:
                 peak = max(peak, self.resident())
                 work()
@@ -112,7 +125,6 @@ class Process:
 
     def _process_limit(self) -> int:
         self.reviews += 1
-        self._heap, self._returned = self._heap + self.takes_holes * self._returned, 0
         return CEILING + COPIES - self.others
 
     def _lazy_free(self, _now: int) -> bool:
@@ -125,6 +137,7 @@ class Process:
         return Evacuation(turn)
 
     def _trim(self) -> None:
+        self.free_pages, self.trims = 0, self.trims + 1
         before, self._heap = self.resident(), self._heap - self._returnable
         self._returnable, self._returned = 0, before - self.resident()
 
@@ -215,7 +228,7 @@ def test_an_emptied_node_is_no_problem_and_has_room_for_what_it_held(full: Proce
     before, full.gain = full.held, gain
     full.cache.pop_many(list(full.cache))
     full.rest()
-    assert full.account.withheld <= 0
+    assert full.cache.limit > before - STRIPE if gain else full.account.withheld == 0
     evictions = full.cache.stats.evictions
     full.write(before - STRIPE)
     assert full.cache.stats.evictions == evictions
@@ -231,9 +244,26 @@ def test_holes_that_cannot_be_returned_cost_the_loan_and_no_more(full: Process) 
 
 
 def test_evacuations_end_if_they_only_take_the_holes_from_new_entries(full: Process) -> None:
-    full.takes_holes = True
-    full.write(2 * STRIPE, are_large=True)
-    assert 0 < full.evacuations < STRIPES
+    def step() -> None:
+        full.limiter.check()
+        full.limiter.compact()
+
+    full.flood(2 * STRIPE, lambda: None, None, are_large=True)
+    full.takes_holes, limit = True, full.cache.limit
+    while full.cache.limit == limit:
+        full.flood(len(VALUE), step, None, are_large=False)
+    assert 0 < full.evacuations < 5
+
+
+def test_free_pages_that_writes_take_again_at_once_are_seldom_returned(full: Process) -> None:
+    before, full.most_free_pages = full.held, 2 * STRIPE
+    full.write(MAX_MEMORY)
+    trims = full.trims
+    full.write(20 * STRIPE)
+    assert full.trims - trims <= 2
+    full.most_free_pages = 0
+    full.write(8 * MAX_MEMORY)
+    assert full.held > before - STRIPE
 
 
 def test_the_loan_is_recalled_without_writes_and_comes_back(full: Process) -> None:

@@ -1,0 +1,145 @@
+"""Estimates the holes that entries and connections leave in the heap, and returns them to the system."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from itertools import chain, count
+
+from cacheservice.server.process.memory import return_free_memory
+from cacheservice.store import Store
+from cacheservice.store.evacuation import STRIPES, Evacuation
+from cacheservice.store.segment import MAX_ENTRIES
+
+MAX_SPARE_STRIPES = 4
+MIN_SEGMENTS_PER_TRIM = 32
+"""A compaction copies at least so many segments between two calls of malloc_trim."""
+
+
+class Defragmenter:
+    """Uses the cheapest means that works: a trim, then evacuations, and then a compaction of all segments.
+
+    Sizes are in bytes. The *overhead* is the size of the process without its entries and connections.
+    """
+
+    def __init__(
+        self, parts: Sequence[Store], size: Callable[[], int], is_at_ceiling: Callable[[], bool]
+    ) -> None:
+        """`size` measures the process. At the ceiling, an evacuation that mainly enlarges it is given up."""
+        self.stripe_bytes = 0
+        """About what one `Evacuation` can free; see `update`."""
+        self.growth = 0
+        """By how much the running evacuation has enlarged the process, until it frees its stripe."""
+        self._parts, self._size, self._is_at_ceiling = parts, size, is_at_ceiling
+        self._open = self._closed = 0
+        """The memory of the open connections, and the total by which it has ever fallen."""
+        self._least_overhead, self._freed_before, self._written_before = self._overhead(), 0, 0
+        """The lowest overhead since the last run, and `_freed` and `_written` at its end."""
+        self._spare = self._spare_since = 0
+        """The result of `spare_bytes` when `_written` was `_spare_since`."""
+        self._turns = count()
+        self._run: Iterator[None] | None = None
+        self._compaction: Iterator[None] | None = None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the process may be about to shrink. A compaction does not count: it takes seconds."""
+        return self._run is not None
+
+    def update(self, most_entries: int, connections: int) -> None:
+        """Takes the most memory that entries may have, and that of the open connections. Call it often."""
+        self.stripe_bytes = most_entries // STRIPES
+        self._closed += max(0, self._open - connections)
+        self._open = connections
+        self._least_overhead = min(self._least_overhead, self._overhead())
+
+    def holes(self) -> int:
+        """Estimates the memory that was freed since the last run, and neither reused nor returned."""
+        return max(0, min(self._overhead() - self._least_overhead, self._freed() - self._freed_before))
+
+    def spare_bytes(self) -> int:
+        """Returns how much free memory the process should keep, because writes would take it again at once.
+
+        Values of mixed sizes do so, and would pay a page fault for each page. It fades with further writes.
+        """
+        return max(0, self._spare - (self._written() - self._spare_since) // STRIPES)
+
+    def turnover(self) -> int:
+        """Returns all memory that entries have ever taken, plus all that they and connections have freed."""
+        return self._written() + self._freed()
+
+    def start(self) -> None:
+        self._run = self._return_holes()
+
+    def step(self) -> bool:
+        """Returns False if it had nothing to do."""
+        if self._run is not None:
+            if next(self._run, False) is False:
+                self._run = None
+        elif self._compaction is not None:
+            if next(self._compaction, False) is False:
+                self._compaction, self._run = None, self._evacuate_stripes()
+        else:
+            return False
+        return True
+
+    def _return_holes(self) -> Iterator[None]:
+        """Forgets those that remain, so that only new holes start another run."""
+        size = self._size()
+        return_free_memory()
+        if self.stripe_bytes // 2 <= size - self._size() <= 2 * (self._written() - self._written_before):
+            # These were free pages, and it was writes that had left them.
+            more = min(self.spare_bytes() + self.stripe_bytes, MAX_SPARE_STRIPES * self.stripe_bytes)
+            self._spare, self._spare_since = more, self._written()
+        if self.holes() >= self.stripe_bytes // 2:
+            yield from self._evacuate_stripes()
+        if self.holes() >= self.stripe_bytes // 2 and self._compaction is None:
+            self._compaction = self._compact_segments()  # They may be free slots in the store's tables.
+        self._least_overhead = self._overhead()
+        self._freed_before, self._written_before = self._freed(), self._written()
+
+    def _evacuate_stripes(self) -> Iterator[None]:
+        """Evacuates one stripe after the other, until that gains nothing, or the overhead stays the same.
+
+        Under steady writes each would seem to gain, because it fills the holes that new entries would have.
+        """
+        for _ in range(STRIPES):
+            before = self._overhead()
+            has_gained = yield from self._evacuate_stripe()
+            if not has_gained or abs(self._overhead() - before) < self.stripe_bytes // 4:
+                return
+
+    def _evacuate_stripe(self) -> Generator[None, None, bool]:
+        """Returns whether the process has shrunk by at least half of what was moved.
+
+        Only the steps are measured, and not the requests between them.
+        """
+        evacuation, size = Evacuation(next(self._turns)), self._size()
+        for _ in chain.from_iterable(part.evacuate(evacuation) for part in self._parts):
+            self.growth += self._size() - size
+            if self.growth > self.stripe_bytes // 4 and self._is_at_ceiling():
+                break
+            yield
+            size = self._size()
+        yield from evacuation.release()
+        size = self._size()
+        return_free_memory()
+        gain, self.growth = size - self._size() - self.growth, 0
+        return gain >= max(evacuation.moved_bytes // 2, self.stripe_bytes // 16)
+
+    def _compact_segments(self) -> Iterator[None]:
+        """The copies take new pages, so the old ones are returned up to about STRIPES times meanwhile."""
+        pause = max(MIN_SEGMENTS_PER_TRIM, sum(map(len, self._parts)) // MAX_ENTRIES // STRIPES)
+        for number, _ in enumerate(chain.from_iterable(part.compact() for part in self._parts), 1):
+            if number % pause == 0:
+                return_free_memory()
+            yield
+
+    def _overhead(self) -> int:
+        return self._size() - sum(part.bytes for part in self._parts) - self._open
+
+    def _written(self) -> int:
+        return sum(part.stats.written for part in self._parts)
+
+    def _freed(self) -> int:
+        """Returns the total memory of all entries and connections that have gone."""
+        return self._written() - sum(part.bytes for part in self._parts) + self._closed
