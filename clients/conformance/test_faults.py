@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from itertools import count
 from pathlib import Path
 from time import monotonic
@@ -139,13 +139,15 @@ async def test_a_retry_on_a_restarted_node_has_an_unknown_outcome(adapter: Adapt
     address = f"127.0.0.1:{front}"
     node = LocalCluster(listen=f"127.0.0.1:{back}", advertise=address)
     async with proxy.listening("127.0.0.1", front, back), adapter.opened(address, timeout_ms=5_000) as client:
-        async with node:
-            await until_connected(client)
-            await learn_clock(client)
-            intercepted = proxy.intercept(key)
-            call = client("increment", key=key, delta="1")
-            connection = await intercepted
-            await connection.deliver()
+        with ExitStack() as outage:
+            async with node:
+                await until_connected(client)
+                await learn_clock(client)
+                intercepted = proxy.intercept(key)
+                call = client("increment", key=key, delta="1")
+                connection = await intercepted
+                await connection.deliver()
+                outage.enter_context(proxy.severed())  # The stopping node could still answer a retry.
         async with node:
             with pytest.raises(CallError, match="OUTCOME_UNKNOWN"):
                 await call
