@@ -27,13 +27,16 @@ import redis
 
 from benchmarks.cluster import tail_probe
 from benchmarks.cluster.tail_probe import HOST, Caller, GrpcCaller, Read, RedisCaller
-from benchmarks.harness.servers import free_ports, program
+from benchmarks.harness.pods import Pod
+from benchmarks.harness.servers import AS_IN_THE_IMAGE, free_ports, program
 from cacheservice import Client
 from cacheservice.ring import Ring, RingMember
 
 STRINGS, TAGGED, HASHES, MEMBERS, NAMESPACES = 460_000, 40_000, 100_000, 200_000, 20
 """What the probed server holds: strings with and without tags, hashes, and the members of a sorted set."""
 VALUE = b"v" * 100
+POD_FACTOR, POD_MIB = 1.4, 230
+"""A pod with so many times a max_memory, and so many MiB more, derives about that max_memory."""
 ALL_CORES = os.sched_getaffinity(0)
 RING = Ring(RingMember(f"n{number}") for number in (1, 2, 3, 4))
 HERE = next(tag for n in itertools.count() if RING.owners(tag := f"{{t{n}}}", 1) == ("n1",))
@@ -105,6 +108,8 @@ class Server(ExitStack):
         self.start_processes()
         wait_until(self.set_probe_key)
         if self.setup == "full":
+            if self.options.pod:
+                self.fill_up()
             self.fill()
 
     def set_probe_key(self) -> object:
@@ -156,6 +161,17 @@ class Server(ExitStack):
             self.pipeline(("HSET", f"user:{n}", "name", "Ada", "visits", n, "plan", "free") for n in batch)
         for batch in batches(range(round(MEMBERS * self.options.scale)), 500):
             self.redis.zadd(BOARD, {f"player{n}": n for n in batch})
+
+    def fill_up(self) -> None:
+        """Writes values of 2 kB until the probed server evicts. They are then its newest entries."""
+        self.invalidate_prefix("filler:")
+        before = self.redis.info("stats")["evicted_keys"]
+        for batch in batches(range(self.mib * 2_000), 500):
+            self.set_many([f"filler:{n}" for n in batch], bytes(2_000), 3_600)
+            self.set_probe_key()
+            if self.redis.info("stats")["evicted_keys"] > before:
+                return
+        raise RuntimeError(f"{self.name} evicts nothing")
 
     def usage(self) -> tuple[int, int, int]:
         """Returns the main thread's nanoseconds on a core and waiting for one, and how often it has slept.
@@ -221,6 +237,9 @@ class Server(ExitStack):
     def set_tagged(self, tags_by_key: Mapping[str, list[str]]) -> None:
         raise NotImplementedError
 
+    def invalidate_prefix(self, prefix: str) -> None:
+        raise NotImplementedError
+
 
 class Collector(BaseHTTPRequestHandler):
     """Accepts metrics over OTLP, and counts the requests."""
@@ -260,7 +279,7 @@ class Ours(Server):
             "tls": "--tls-ca tls.crt --tls-cert tls.crt --tls-key tls.key",
         }.get(self.setup, "")
         arguments = (
-            f"serve --node-id n{number} --cluster-id tail --max-memory {self.mib}MiB {settings} "
+            f"serve --node-id n{number} --cluster-id tail {settings} "
             f"--listen {self._address(number)} --seeds {','.join(map(self._address, self._numbers))} "
             f"--redis-listen {HOST}:{self.port + number} --http-listen {HOST}:{self.port + 10 + number}"
         )
@@ -269,6 +288,13 @@ class Ours(Server):
         variables = {"CACHESERVICE_REDIS_PLACEMENT": "spread"} | (
             self._collect() if self.setup == "otlp" else {}
         )
+        if self.options.pod:
+            pod = Pod(round(POD_FACTOR * self.mib + POD_MIB) << 20, AS_IN_THE_IMAGE)
+            python = [*self.enter_context(pod.container()), *python]
+            arguments += f" --memory-limit {pod.limit}"
+            variables |= pod.variables
+        else:
+            arguments += f" --max-memory {self.mib}MiB"
         command = [*python, "-m", "cacheservice", *arguments.split()]
         self.spawn(number, command, PYTHONPATH=str(self.options.build.resolve()), **variables)
 
