@@ -8,11 +8,8 @@ from itertools import chain, count
 from cacheservice.server.process.memory import return_free_memory
 from cacheservice.store import Store
 from cacheservice.store.evacuation import STRIPES, Evacuation
-from cacheservice.store.segment import MAX_ENTRIES
 
 MAX_SPARE_STRIPES = 4
-MIN_SEGMENTS_PER_TRIM = 32
-"""A compaction copies at least so many segments between two calls of malloc_trim."""
 
 
 class Defragmenter:
@@ -34,8 +31,8 @@ class Defragmenter:
         """The memory of the open connections, and the total by which it has ever fallen."""
         self._least_overhead, self._freed_before, self._written_before = self._overhead(), 0, 0
         """The lowest overhead since the last run, and `_freed` and `_written` at its end."""
-        self._spare = self._spare_since = 0
-        """The result of `spare_bytes` when `_written` was `_spare_since`."""
+        self._spare_until = 0
+        """The value of `_written` at which `spare_bytes` has faded."""
         self._turns = count()
         self._run: Iterator[None] | None = None
         self._compaction: Iterator[None] | None = None
@@ -45,12 +42,15 @@ class Defragmenter:
         """Whether the process may be about to shrink. A compaction does not count: it takes seconds."""
         return self._run is not None
 
-    def update(self, most_entries: int, connections: int) -> None:
-        """Takes the most memory that entries may have, and that of the open connections. Call it often."""
+    def update(self, most_entries: int) -> None:
+        """Takes the most memory that entries may have. Call it often."""
         self.stripe_bytes = most_entries // STRIPES
-        self._closed += max(0, self._open - connections)
-        self._open = connections
         self._least_overhead = min(self._least_overhead, self._overhead())
+
+    def count_connections(self, size: int) -> None:
+        """Takes the memory of the open connections."""
+        self._closed += max(0, self._open - size)
+        self._open = size
 
     def holes(self) -> int:
         """Estimates the memory that was freed since the last run, and neither reused nor returned."""
@@ -61,7 +61,7 @@ class Defragmenter:
 
         Values of mixed sizes do so, and would pay a page fault for each page. It fades with further writes.
         """
-        return max(0, self._spare - (self._written() - self._spare_since) // STRIPES)
+        return max(0, self._spare_until - self._written()) // STRIPES
 
     def turnover(self) -> int:
         """Returns all memory that entries have ever taken, plus all that they and connections have freed."""
@@ -89,7 +89,7 @@ class Defragmenter:
         if self.stripe_bytes // 2 <= size - self._size() <= 2 * (self._written() - self._written_before):
             # These were free pages, and it was writes that had left them.
             more = min(self.spare_bytes() + self.stripe_bytes, MAX_SPARE_STRIPES * self.stripe_bytes)
-            self._spare, self._spare_since = more, self._written()
+            self._spare_until = self._written() + more * STRIPES
         if self.holes() >= self.stripe_bytes // 2:
             yield from self._evacuate_stripes()
         if self.holes() >= self.stripe_bytes // 2 and self._compaction is None:
@@ -127,11 +127,12 @@ class Defragmenter:
         return gain >= max(evacuation.moved_bytes // 2, self.stripe_bytes // 16)
 
     def _compact_segments(self) -> Iterator[None]:
-        """The copies take new pages, so the old ones are returned up to about STRIPES times meanwhile."""
-        pause = max(MIN_SEGMENTS_PER_TRIM, sum(map(len, self._parts)) // MAX_ENTRIES // STRIPES)
-        for number, _ in enumerate(chain.from_iterable(part.compact() for part in self._parts), 1):
-            if number % pause == 0:
+        """Returns the old pages whenever the copies have taken new ones. A trim delays requests."""
+        trimmed = self._overhead()
+        for _ in chain.from_iterable(part.compact() for part in self._parts):
+            if self._overhead() - trimmed >= self.stripe_bytes // 8:
                 return_free_memory()
+                trimmed = self._overhead()
             yield
 
     def _overhead(self) -> int:

@@ -17,22 +17,24 @@ from cacheservice.server.process.memory import (
 from cacheservice.store import Store
 from cacheservice.store.account import MemoryAccount
 from cacheservice.store.bounds import HEADROOM
+from cacheservice.util.scheduler import SLICE_NS
 from cacheservice.v1.admin_pb2 import Problem
 
 LOAN_GAIN = 4
 """Bytes that entries are lent for each byte by which the process is below its target. So they get four
 fifths of what is unused."""
-REVIEW_MS = 1_000
+MEASURE_MS = 1_000
+"""Interval at which the pod is measured. Reading its control group takes as long as a slice of upkeep."""
 REVIEW_PART = 256
-"""The loan is reviewed at this interval, and when this part of max_memory has been taken or freed."""
+"""The loan is reviewed after that, and when this part of max_memory has been taken or freed."""
 ZONE_PART = 32
 MIN_ZONE_BYTES = 8 << 20
 """Width of the zone below the ceiling across which the limit of evictable entries falls to its minimum: one
 part in so many of max_memory, and at least these bytes."""
-GUARD_NS = 1_000_000
-GUARD_GROWTH = 256
-"""CPU time for which `guard` frees memory at the start of that zone, and the factor by which it grows over
-each width of the zone: 16 ms in the middle, a quarter of a second at the ceiling, and seconds above it."""
+GUARD_GROWTH = 1_250
+"""At the start of that zone, where a small pod usually is, `guard` takes no longer than a slice of upkeep.
+Its time grows by this factor over each width of the zone: to 7 ms in the middle, a quarter of a second at the
+ceiling, and seconds above it."""
 
 
 class PodMemory(NamedTuple):
@@ -83,8 +85,8 @@ class PodLimiter:
         self._slack = SLACK_BYTES + region_bytes
         self._zone = max(MIN_ZONE_BYTES, account.max_bytes // ZONE_PART)
         self._least_step = account.max_bytes // REVIEW_PART
-        self._target = self._zone_start = self._max_loan = 0
-        self._review_at = self._reviewed_size = self._reviewed_turnover = 0
+        self._process_limit = self._target = self._zone_start = self._max_loan = 0
+        self._measure_at = self._reviewed_size = self._reviewed_turnover = 0
         self._is_unsettled = False
         """Whether the limit has yet to fall further, or waits for the defragmenter."""
         self._defragmenter = Defragmenter(account.parts, self._size, lambda: self._pressure() >= 1)
@@ -110,16 +112,10 @@ class PodLimiter:
         """
         began = self._clock.cpu_ns()
         while (pressure := self._pressure() - self._defragmenter.growth / self._zone) > 0:
-            if self._clock.cpu_ns() - began > GUARD_NS * GUARD_GROWTH ** min(pressure, 4):
-                return True
-            if self._lazy_free(self._clock.now_ms()):
-                continue
-            self._review_if_due()
-            overfull = self._overfull()
-            for part in overfull:
-                part.maintain(self._clock.now_ms())
-            if not (self.compact() or overfull or self._is_unsettled):
+            if not self._free_some():
                 break
+            if self._clock.cpu_ns() - began > SLICE_NS * GUARD_GROWTH ** min(pressure, 4):
+                return True
         return False
 
     def warnings(self, node_id: str, resident: int, in_flight: int) -> list[Problem]:
@@ -128,9 +124,19 @@ class PodLimiter:
             return []
         return [cannot_be_freed(node_id, self._account, self._connections, resident, in_flight)]
 
+    def _free_some(self) -> bool:
+        """Does one step of the work that shrinks the process. Returns False if there was none."""
+        if self._lazy_free(self._clock.now_ms()):
+            return True
+        self._review_if_due()
+        overfull = self._overfull()
+        for part in overfull:
+            part.maintain(self._clock.now_ms())
+        return self.compact() or bool(overfull) or self._is_unsettled
+
     def _review_if_due(self) -> None:
         if (
-            self._clock.now_ms() >= self._review_at
+            self._clock.now_ms() >= self._measure_at
             or abs(self._size() - self._reviewed_size) >= self._least_step
             or self._defragmenter.turnover() - self._reviewed_turnover >= self._least_step
             or (self._is_unsettled and not (self._defragmenter.is_running or self._overfull()))
@@ -139,14 +145,18 @@ class PodLimiter:
 
     def _review(self) -> None:
         defragmenter = self._defragmenter
-        self._measure_pod()
+        if self._clock.now_ms() >= self._measure_at:
+            self._measure_at = self._clock.now_ms() + MEASURE_MS
+            self._process_limit = self._pod.process_limit()
+            defragmenter.count_connections(self._connections.measure())
+        self._set_bounds()
         size, pressure = self._size(), self._pressure()
-        self._review_at = self._clock.now_ms() + REVIEW_MS
         self._reviewed_size, self._reviewed_turnover = size, defragmenter.turnover()
         holes, spare = defragmenter.holes(), defragmenter.spare_bytes()
-        holes_cost_entries = pressure > 0 or LOAN_GAIN * (self._target - size) <= self._max_loan
-        tolerated = defragmenter.stripe_bytes + (0 if pressure > 0 else spare)
-        if holes_cost_entries and holes >= tolerated and not defragmenter.is_running:
+        costs_entries = pressure > 0 or LOAN_GAIN * (self._target - size) <= self._max_loan
+        # New entries may yet fill the holes that expiry or an invalidation has left.
+        tolerated = defragmenter.stripe_bytes + (0 if pressure > 0 else spare + max(0, self._room()))
+        if costs_entries and holes >= tolerated and not defragmenter.is_running:
             defragmenter.start()
         if defragmenter.is_running:
             self._is_unsettled = True
@@ -173,24 +183,22 @@ class PodLimiter:
 
         Its present output would overshoot, so that entries would be evicted and evacuated again and again.
         """
-        free = min(part.limit - part.bytes for part in self._account.parts if part.evicts)
-        growth = max(0, free - self._defragmenter.holes())  # New entries fill holes first.
+        growth = max(0, self._room() - self._defragmenter.holes())  # New entries fill holes first.
         when_full = self._account.withheld + growth
         return int(when_full + (withheld - when_full) / (1 + gain))
 
-    def _measure_pod(self) -> None:
-        account, pod, connections = self._account, self._pod, self._connections
-        limit = pod.process_limit()
-        self._target = min(limit, pod.max_target)
+    def _set_bounds(self) -> None:
+        account, pod = self._account, self._pod
+        self._target = min(self._process_limit, pod.max_target)
         # Entries that are swapped out, or not written yet, must not make room for more than could fit.
         most = min(self._target - self._slack, pod.max_entry_bytes())
         self._max_loan = max(0, most - self._fillable_bytes())
-        self._defragmenter.update(account.max_bytes + self._max_loan, connections.measure())
+        self._defragmenter.update(account.max_bytes + self._max_loan)
         self._zone_start = max(
-            limit - pod.copy_bytes - self._zone,
+            self._process_limit - pod.copy_bytes - self._zone,
             # A neighbour must not empty the store: it only keeps the process from growing.
             min(self._zone_start, self._size()),
-            int(MAX_GROWTH * account.max_bytes) + self._slack + connections.bytes,
+            int(MAX_GROWTH * account.max_bytes) + self._slack + self._connections.bytes,
         )
 
     def _size(self) -> int:
@@ -199,6 +207,10 @@ class PodLimiter:
     def _pressure(self) -> float:
         """Returns where the process is in the zone below the ceiling: 0 at its start, and 1 at its end."""
         return (self._size() - self._zone_start) / self._zone
+
+    def _room(self) -> int:
+        """Returns how much can be written before entries are evicted."""
+        return min(part.limit - part.bytes for part in self._account.parts if part.evicts)
 
     def _overfull(self) -> list[Store]:
         return [part for part in self._account.parts if part.evicts and part.bytes > part.limit and len(part)]

@@ -20,16 +20,16 @@ from cacheservice.server.process.background import guard_pod_memory
 from cacheservice.server.process.memory import SLACK_BYTES, ConnectionMemory
 from cacheservice.server.process.pod_limiter import (
     GUARD_GROWTH,
-    GUARD_NS,
     LOAN_GAIN,
+    MEASURE_MS,
     MIN_ZONE_BYTES,
-    REVIEW_MS,
     PodLimiter,
     PodMemory,
 )
 from cacheservice.store import Entry, Store, pack
 from cacheservice.store.account import MemoryAccount
 from cacheservice.store.evacuation import MAX_MOVED_BYTES, STRIPES, Evacuation
+from cacheservice.util.scheduler import SLICE_NS
 
 MAX_MEMORY = 100 * MiB
 SHARE = 20 * MiB
@@ -53,7 +53,7 @@ class Process:
         self.account, self.clock = MemoryAccount([self.cache, self.sessions], self.cache), ManualClock()
         self.others = others
         """The bytes of other processes in the pod."""
-        self.extra = self.in_flight = self.connections = self.unfreed = self.evacuations = self.reviews = 0
+        self.extra = self.in_flight = self.connections = self.unfreed = self.evacuations = self.readings = 0
         self.gain = STRIPE
         """The most that an evacuation returns."""
         self.takes_holes = False
@@ -120,11 +120,11 @@ class Process:
 
     def rest(self) -> None:
         for _ in range(5):
-            self.clock.advance(REVIEW_MS)
+            self.clock.advance(MEASURE_MS)
             self.work()
 
     def _process_limit(self) -> int:
-        self.reviews += 1
+        self.readings += 1
         return CEILING + COPIES - self.others
 
     def _lazy_free(self, _now: int) -> bool:
@@ -223,14 +223,31 @@ def test_holes_that_cost_no_entries_stay(monkeypatch: pytest.MonkeyPatch) -> Non
     assert process.evacuations == 0
 
 
-@pytest.mark.parametrize("gain", [STRIPE, 0])
-def test_an_emptied_node_is_no_problem_and_has_room_for_what_it_held(full: Process, gain: int) -> None:
-    before, full.gain = full.held, gain
+def test_an_emptied_node_is_no_problem_and_has_room_for_what_it_held(full: Process) -> None:
+    before = full.held
     full.cache.pop_many(list(full.cache))
     full.rest()
-    assert full.cache.limit > before - STRIPE if gain else full.account.withheld == 0
+    assert full.cache.limit > before - STRIPE
     evictions = full.cache.stats.evictions
     full.write(before - STRIPE)
+    assert full.cache.stats.evictions == evictions
+
+
+def test_the_holes_of_an_invalidation_are_left_to_new_entries(full: Process) -> None:
+    before, trims = full.held, full.trims
+    full.cache.pop_many(list(full.cache)[::2])
+    full.rest()
+    full.write(MAX_MEMORY)
+    assert (full.trims, full.evacuations) == (trims, 0)
+    assert full.held > before - STRIPE
+
+
+def test_they_are_returned_if_new_entries_do_not_fit_into_them(full: Process) -> None:
+    before = full.held
+    full.cache.pop_many(list(full.cache)[::2])
+    full.rest()
+    evictions = full.cache.stats.evictions
+    assert full.write(before // 2 - 2 * STRIPE, are_large=True) < TARGET
     assert full.cache.stats.evictions == evictions
 
 
@@ -316,7 +333,14 @@ def test_requests_wait_only_briefly_in_the_middle_of_the_zone(full: Process) -> 
     full.gain, full.extra = 0, TARGET + MIN_ZONE_BYTES // 2 - full.resident()
     began = full.clock.cpu_ns()
     assert full.limiter.guard(), "it has more to do"
-    assert full.clock.cpu_ns() - began <= GUARD_NS * GUARD_GROWTH**0.5 + 3 * SIMULATED_STEP_NS
+    assert full.clock.cpu_ns() - began <= SLICE_NS * GUARD_GROWTH**0.5 + 3 * SIMULATED_STEP_NS
+
+
+def test_at_the_start_of_the_zone_the_guard_takes_one_step_at_a_time(full: Process) -> None:
+    full.unfreed = 3 * MiB
+    full.extra = TARGET + 4_096 - full.resident()
+    assert full.limiter.guard(), "it has more to do"
+    assert full.unfreed == 2 * MiB
 
 
 def test_the_guard_ends_if_a_process_at_the_start_of_the_zone_has_nothing_to_free(full: Process) -> None:
@@ -357,14 +381,14 @@ async def test_the_guard_wakes_for_the_first_write_or_other_growth(full: Process
     task.cancel()
 
 
-def test_an_idle_node_reads_its_control_group_only_for_each_review(full: Process) -> None:
+def test_the_control_group_is_read_once_a_second_however_much_is_written(full: Process) -> None:
     full.rest()
-    before = full.reviews
+    before = full.readings
+    full.write(STRIPE)
+    assert full.readings == before
+    full.clock.advance(MEASURE_MS)
     full.work()
-    assert full.reviews == before
-    full.clock.advance(REVIEW_MS)
-    full.work()
-    assert full.reviews == before + 1
+    assert full.readings == before + 1
 
 
 REAL_HEAP = """
