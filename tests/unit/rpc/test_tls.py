@@ -17,6 +17,7 @@ import uvloop
 from cacheservice.rpc.acceptor import Acceptor
 from cacheservice.rpc.tls import TlsTransport
 from cacheservice.util.certificates import Certificates
+from cacheservice.util.scheduler import SLICE_NS, Scheduler
 from tests.certificates import Authority
 from tests.waiting import until
 
@@ -50,10 +51,18 @@ class Recorder(asyncio.Protocol):
 class Server(Acceptor):
     def __init__(self, folder: Path) -> None:
         self.certificates = Certificates(Authority().issue(folder / "tls"))
-        super().__init__(lambda: self.certificates.server_context(ssl.CERT_REQUIRED))
+        scheduler = Scheduler(lambda: self._steps * SLICE_NS)
+        super().__init__(lambda: self.certificates.server_context(ssl.CERT_REQUIRED), scheduler)
+        self._steps, self._next_step = 0, self._queue._next
+        self._queue._next = self._timed_step  # type: ignore[method-assign]
         self.served: list[Recorder] = []
         self.port = self.bind("127.0.0.1", 0)
         self.start()
+
+    def _timed_step(self) -> None:
+        """Each step of a handshake takes a slice, however fast the machine is."""
+        self._steps += 1
+        self._next_step()
 
     def _protocol(self) -> Recorder:
         self.served.append(Recorder())
