@@ -31,9 +31,13 @@ FREE_CALLS_BYTES: Final = 32 * 1024
 MAX_WAITING_FACTOR: Final = 4
 """Waiting messages may need this multiple of the limit in total. Further calls are refused."""
 SMALL_BYTES: Final = 1024 * 1024
-"""Number of unsent bytes that a connection may always have, however much the others have."""
+"""Number of unsent bytes that a connection may have, even if others have overdrawn the budget."""
 GUARANTEED_DIVISOR: Final = 16
-"""A connection may always use its limit divided by this number, even if the budget is exhausted."""
+"""A connection may use its limit divided by this number, even if others have overdrawn the budget."""
+MAX_OVERDRAFT: Final = 2
+TINY_BYTES: Final = 64 * 1024
+"""These two allowances add up over the connections. So at this multiple of the limit they shrink to so many
+bytes, which suffice for small calls and for the response to a write."""
 _NO_LIMIT: Final = 2**60
 
 
@@ -88,7 +92,7 @@ class MemoryBudget:
         self.wanted = 0
         """Bytes that waiting messages need."""
         self.call_bytes = 0
-        """Estimated memory of open calls beyond each connection's first few; at most half the limit.
+        """Estimated memory of open calls beyond each connection's first few, up to `max_call_bytes`.
 
         It is not part of `used`, so that large messages and small calls cannot lock each other out.
         """
@@ -105,6 +109,10 @@ class MemoryBudget:
         return self.used + self.parked
 
     @property
+    def max_call_bytes(self) -> int:
+        return self.limit // 2
+
+    @property
     def is_scarce(self) -> bool:
         """Whether over half of the limit is in use, so that idle streams keep others waiting."""
         return self.used > self.limit // 2
@@ -113,6 +121,10 @@ class MemoryBudget:
         """Whether `size` more bytes that were not reserved would exceed the limit by more than a third."""
         size = min(size, self.limit // 2)
         return bool(self.refusal) and self.total + size > self.limit + self.limit // 3
+
+    def allows(self, size: int, allowance: int) -> bool:
+        """Whether `size` bytes are within a connection's `allowance`; see MAX_OVERDRAFT."""
+        return size <= allowance and (size <= TINY_BYTES or self.total < MAX_OVERDRAFT * self.limit)
 
     def free(self, size: int) -> None:
         self.used -= size
@@ -205,7 +217,7 @@ class ConnectionBudget:
         after = self._call_bytes + size
         if after > 0:
             shared_budget = self.shared_budget
-            if shared_budget.call_bytes >= shared_budget.limit // 2 and shared_budget.refusal:
+            if shared_budget.call_bytes >= shared_budget.max_call_bytes and shared_budget.refusal:
                 return 0
             shared_budget.call_bytes += min(size, after)
         self._call_bytes = after
@@ -262,11 +274,11 @@ class ConnectionBudget:
 
     def is_overdrawn_by(self, size: int) -> bool:
         """Whether `size` more bytes overdraw the shared budget and exceed the guaranteed minimum."""
-        is_small = self.held + self.parked + size <= self.shared_budget.per_connection // GUARANTEED_DIVISOR
+        shared = self.shared_budget
         return (
             self._is_bounded
-            and not is_small
-            and self.shared_budget.is_overdrawn_by(size)
+            and not shared.allows(self.held + self.parked + size, shared.per_connection // GUARANTEED_DIVISOR)
+            and shared.is_overdrawn_by(size)
             and not self._is_guaranteed(size)
         )
 

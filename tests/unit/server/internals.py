@@ -149,3 +149,8 @@ def redis_buffer_bytes(server: NodeServer) -> int:
 
 def is_interpreter_running() -> bool:
     return scripting.INTERPRETER._child is not None
+
+
+def requests_in_flight(connection: Connection) -> int:
+    """Returns the number of parsed commands that a connection of the Redis port holds."""
+    return 0 if connection._window is None else len(connection._window.requests)

@@ -8,15 +8,17 @@ import socket
 import ssl
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import uvloop
 
+from cacheservice.frontends.resp.batches import FREE_REQUESTS, REQUEST_BYTES
 from cacheservice.frontends.resp.clients import PATIENCE_SECONDS, Clients
 from cacheservice.frontends.resp.listener import RedisListener
 from tests.certificates import NAME, Authority, put, settings_of
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
-from tests.unit.server.internals import not_joined, redis_listener_of
+from tests.unit.server.internals import not_joined, redis_listener_of, requests_in_flight
 from tests.unit.server.telemetry.fetching import samples_of
 from tests.waiting import until
 
@@ -198,6 +200,34 @@ async def test_a_slow_reader_holds_bounded_memory(ending: str, monkeypatch: pyte
             replies, _ = await asyncio.gather(slow.until_closed(), cluster.remove("n1"))
             assert len(replies) == 200
         await until(lambda: budget.used == 0)
+
+
+@pytest.mark.parametrize("ending", ["reads", "leaves"])
+async def test_the_pipelines_of_all_clients_are_parsed_only_as_far_as_there_is_memory(ending: str) -> None:
+    async def most_requests() -> None:
+        while True:
+            sizes.append(sum(map(requests_in_flight, connections)))
+            await asyncio.sleep(0)
+
+    async with redis_cluster(max_buffer_memory="1MiB") as cluster:
+        budget, clients = clients_of(cluster).budget, [await cluster.connect() for _ in range(10)]
+        await asyncio.gather(*(each("SET a 1") for each in clients))
+        connections: list[Any] = list(clients_of(cluster).by_id.values())
+        sizes: list[int] = []
+        watching = asyncio.create_task(most_requests())
+        for client in clients:
+            client.send(*["GET a"] * 200)
+        if ending == "reads":
+            for client in clients:
+                assert [await client.receive() for _ in range(200)] == [b"1"] * 200
+        else:
+            while not budget.call_bytes:
+                await asyncio.sleep(0)
+            for each in connections:
+                each.abort()
+        await until(lambda: budget.call_bytes == budget.used == 0)
+        watching.cancel()
+        assert 0 < max(sizes) <= len(clients) * FREE_REQUESTS + budget.max_call_bytes // 2 // REQUEST_BYTES
 
 
 async def test_large_commands_take_turns_when_memory_is_scarce() -> None:
