@@ -75,6 +75,7 @@ class CacheServicer(KeyServicer):
         if not request.requests:
             return driver_pb2.BatchSetResponse()
         decode.message_size(request, self._max_message_bytes)
+        context.reserve_response(0)  # A refusal of the response would say that nothing was written.
         results = await self._execute_batch(
             "requests", request.requests, lambda item: decode.set_(item, self._bounds), context
         )
@@ -84,6 +85,7 @@ class CacheServicer(KeyServicer):
     async def BatchDelete(self, request: pb.BatchDeleteRequest, context: Context) -> Any:
         if not request.keys:
             return pb.BatchDeleteResponse()
+        context.reserve_response(0)
         results = await self._execute_batch(
             "keys", request.keys, lambda key: Delete(decode.key_(key)), context
         )

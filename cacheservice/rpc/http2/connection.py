@@ -192,7 +192,7 @@ class Stream:
 
     def has_room_for(self, size: int) -> bool:
         """Whether a message of `size` bytes may be sent even if the peer does not accept it at once."""
-        return size <= SMALL_BYTES or not self.budget.is_overdrawn_by(size)
+        return self.budget.shared_budget.allows(size, SMALL_BYTES) or not self.budget.is_overdrawn_by(size)
 
     def keep(self, size: int, may_refuse: bool = True) -> None:
         """Charges a request of `size` bytes until `release` or the end of the stream. Raises NoRoom."""

@@ -13,7 +13,7 @@ from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.builtin.pipelines import Pipelines
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.headers import RESOURCE_EXHAUSTED, request_head, status_of
-from cacheservice.rpc.http2.memory_budget import COPIES, SMALL_BYTES, MemoryBudget
+from cacheservice.rpc.http2.memory_budget import COPIES, MAX_OVERDRAFT, SMALL_BYTES, MemoryBudget
 from cacheservice.rpc.http2.protocol import KEEPALIVE_SECONDS, Http2Protocol
 from cacheservice.rpc.http2.server import Server
 from cacheservice.server.process.memory import NodeBuffers
@@ -166,3 +166,25 @@ async def test_clients_cannot_use_up_what_is_for_other_nodes() -> None:
     assert node.of_clients.is_overdrawn_by(1)
     assert node.of_peers.used + 8 * MiB <= node.of_peers.limit
     assert node.used == 64 * MiB
+
+
+@pytest.mark.parametrize(
+    ("overdraft", "size", "is_served"),
+    [(MAX_OVERDRAFT - 0.5, 100_000, True), (MAX_OVERDRAFT, 100_000, False), (MAX_OVERDRAFT, 20_000, True)],
+)
+@pytest.mark.parametrize("is_request", [True, False])
+async def test_what_each_connection_may_have_in_any_case_has_a_bound_in_all(
+    client: Http2Protocol,
+    buffers: MemoryBudget,
+    overdraft: float,
+    size: int,
+    is_served: bool,
+    is_request: bool,
+) -> None:
+    heard, of_others = Heard(), int(overdraft * buffers.limit)
+    buffers.used += of_others
+    request = b"x" * size if is_request else b"%d" % size
+    client.connection.open(request_head(CALL, "localhost", is_tls=False), heard, request)
+    await until(lambda: heard.ends)
+    buffers.free(of_others)
+    assert status_of(heard.ends[0]).code == (0 if is_served else RESOURCE_EXHAUSTED)
