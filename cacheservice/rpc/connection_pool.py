@@ -74,5 +74,8 @@ class ConnectionPool:
         peers = self.count_outgoing() + sum(each.count_peers() for each in self.ports)
         return max(kept, self.capacity - others - peers)
 
+    def count_clients(self) -> int:
+        return sum(port.count_admitted() for port in self.ports)
+
     def count_open(self) -> int:
         return self.count_outgoing() + sum(port.count_open() for port in self.ports)

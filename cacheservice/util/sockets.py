@@ -1,9 +1,24 @@
-"""What the event loop does not tell about a socket."""
+"""What the event loop does not tell about a socket, or set for it."""
 
 from __future__ import annotations
 
 import select
 import socket
+import sys
+from contextlib import suppress
+
+RECEIVE_BYTES = 128 << 10
+"""What the kernel holds for a client whose requests are not read yet. It is Linux's initial size."""
+
+
+def limit_receive_buffer(accepted: socket.socket) -> None:
+    """Keeps Linux from enlarging the receive buffer, which it would do up to 6 or 32 MiB.
+
+    With version 2 of control groups, it charges that to the pod even beyond its limit, and kills the node.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):  # The client may be gone.
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES // 2)  # Linux doubles it.
 
 
 def has_hung_up(connected: socket.socket) -> bool:

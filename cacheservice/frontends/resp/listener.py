@@ -38,6 +38,7 @@ from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.util.address import is_wildcard, join_address, split_address
 from cacheservice.util.scheduler import Scheduler
+from cacheservice.util.sockets import limit_receive_buffer
 
 KEEPALIVE_SECONDS = 300
 """Idle time after which TCP probes a client, as in Redis."""
@@ -138,6 +139,7 @@ class _Protocol(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         with suppress(OSError, AttributeError):  # The client may be gone, and macOS has no TCP_KEEPIDLE.
             tcp = transport.get_extra_info("socket")
+            limit_receive_buffer(tcp)
             tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
         self._connection = Connection(self._port, cast("asyncio.Transport", transport))

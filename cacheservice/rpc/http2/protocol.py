@@ -17,6 +17,7 @@ from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.sockets import descriptor_of, write_now
 from cacheservice.rpc.tls import TlsTransport, drop_if_abandoned, write_in_pieces
 from cacheservice.util.certificates import names_in
+from cacheservice.util.sockets import limit_receive_buffer
 from cacheservice.util.ticker import TimerSlack
 
 _log = logging.getLogger(__name__)
@@ -396,6 +397,10 @@ class Http2Protocol(asyncio.Protocol):
         self._reason = reason
         self.connection.lost(reason)
         self.abort()
+
+    def limit_receive_buffer(self) -> None:
+        if self._socket is not None:
+            limit_receive_buffer(self._socket)
 
     def end_if_abandoned(self) -> None:
         """Ends the connection without using any more of its input, if the peer has closed it."""

@@ -155,6 +155,8 @@ class Server(Acceptor):
         if self._account_of is not None and self._accounts[protocol] == UNKNOWN_CALLERS:
             self._assign(protocol, stream)
         self._classify(protocol, stream)
+        if self._limit is not None and not stream.headers.get(":path", "").startswith(self._limit.bulk_paths):
+            protocol.limit_receive_buffer()
         if protocol in self._peers or (self._account_of and self._accounts[protocol] == UNKNOWN_CALLERS):
             return
         if self._account_of is not None and protocol in self._over_limit:

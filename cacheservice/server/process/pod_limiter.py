@@ -71,17 +71,20 @@ class PodLimiter:
         *,
         region_bytes: int,
         connections: ConnectionMemory,
+        socket_bytes: Callable[[], int],
         lazy_free: Callable[[int], bool],
     ) -> None:
         """Grants the loan at once, because a restore or a handoff needs the room from its start.
 
         `resident` returns the memory of the process in bytes, and `in_flight` that of its messages.
+        `socket_bytes` returns how much the clients could make the kernel hold at once, which is not lent.
         `lazy_free` gets the time, frees some of what has left the store, and returns whether more is left.
         """
         self.on_near_ceiling: Callable[[], None] = lambda: None
         """Called when `check` finds that `guard` has work, although nothing may have been written."""
         self._account, self._pod, self._clock, self._connections = account, pod, clock, connections
         self._resident, self._in_flight, self._lazy_free = resident, in_flight, lazy_free
+        self._socket_bytes = socket_bytes
         self._slack = SLACK_BYTES + region_bytes
         self._zone = max(MIN_ZONE_BYTES, account.max_bytes // ZONE_PART)
         self._least_step = account.max_bytes // REVIEW_PART
@@ -189,7 +192,7 @@ class PodLimiter:
 
     def _set_bounds(self) -> None:
         account, pod = self._account, self._pod
-        self._target = min(self._process_limit, pod.max_target)
+        self._target = min(self._process_limit - self._socket_bytes(), pod.max_target)
         # Entries that are swapped out, or not written yet, must not make room for more than could fit.
         most = min(self._target - self._slack, pod.max_entry_bytes())
         self._max_loan = max(0, most - self._fillable_bytes())

@@ -15,10 +15,15 @@ import pytest
 from cacheservice.rpc.acceptor import UNSENT_BYTES
 from cacheservice.server import app
 from cacheservice.server.config import IDLE_CONNECTION_BYTES
+from cacheservice.server.services import REGION
 from cacheservice.testing import LocalCluster
-from cacheservice.v1.cache_pb2 import GetRequest
+from cacheservice.util.sockets import RECEIVE_BYTES, limit_receive_buffer
+from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
+from tests.unit.frontends.resp.clients import redis_cluster
 from tests.waiting import until
+
+OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1)]
 
 
 async def test_both_ports_borrow_up_to_a_fifth_and_give_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,3 +75,25 @@ async def test_the_kernel_holds_little_for_a_client_that_does_not_read() -> None
             await loop.sock_sendall(client, b"*2\r\n$4\r\nECHO\r\n$%d\r\n%b\r\n" % (size, bytes(size)))
             await until(lambda: queued() > UNSENT_BYTES // 2)
             assert queued() < 4 * UNSENT_BYTES
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not charge sockets to a container")
+async def test_only_nodes_get_receive_buffers_that_grow(monkeypatch: pytest.MonkeyPatch) -> None:
+    def noting(accepted: socket.socket) -> None:
+        limit_receive_buffer(accepted)
+        limited.append(accepted)
+
+    limited: list[socket.socket] = []
+    for module in ("rpc.http2.protocol", "frontends.resp.listener"):
+        monkeypatch.setattr(f"cacheservice.{module}.limit_receive_buffer", noting)
+    value = bytes(1_000_000)
+    async with redis_cluster(2) as cluster:
+        assert await (await cluster.connect())(["SET", "a", value]) == b"OK"
+        async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:
+            with pytest.raises(grpc.aio.AioRpcError):
+                await channel.unary_unary(f"/{REGION}/Unknown")(b"")
+        assert len(limited) == 1, "neither the other node nor a region is limited"
+        async with grpc.aio.insecure_channel(cluster.addresses[0], OWN_CONNECTION) as channel:
+            await CacheServiceStub(channel).Set(SetRequest(key="a", value=value))
+            sizes = [each.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) for each in limited]
+    assert sizes == [RECEIVE_BYTES] * 2

@@ -54,6 +54,7 @@ class Process:
         self.others = others
         """The bytes of other processes in the pod."""
         self.extra = self.in_flight = self.connections = self.unfreed = self.evacuations = self.readings = 0
+        self.sockets = 0
         self.gain = STRIPE
         """The most that an evacuation returns."""
         self.takes_holes = False
@@ -72,6 +73,7 @@ class Process:
             lambda: self.in_flight,
             region_bytes=0,
             connections=ConnectionMemory(MiB, 0, lambda: self.connections),
+            socket_bytes=lambda: self.sockets,
             lazy_free=self._lazy_free,
         )
 
@@ -213,6 +215,16 @@ def test_connections_cost_only_their_own_size_and_give_it_back(full: Process) ->
     full.connections = 0
     full.rest()
     assert full.cache.limit > before - STRIPE
+
+
+@pytest.mark.parametrize("sockets", [COPIES, 60 * MiB, 1 << 30])
+def test_what_receive_buffers_may_take_is_not_lent(full: Process, sockets: int) -> None:
+    before, full.sockets = full.held, sockets
+    full.rest()
+    if sockets <= COPIES:
+        assert full.held == pytest.approx(before, rel=0.001), "the margin covers them"
+    assert full.account.loan == 0 or full.resident() + sockets < CEILING + COPIES
+    assert full.account.withheld <= 0
 
 
 def test_holes_that_cost_no_entries_stay(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -406,6 +418,7 @@ configure_allocator()
 store, numbers, target = Store(32 << 20), itertools.count(), 200 << 20
 pod = PodMemory(lambda: target + (8 << 20), target, 0, lambda: sys.maxsize)
 more = {"region_bytes": 0, "connections": ConnectionMemory(0, 0), "lazy_free": lambda _: False}
+more["socket_bytes"] = int
 limiter = PodLimiter(MemoryAccount([store]), pod, ManualClock(), resident_bytes, lambda: 0, **more)
 while not store.stats.evictions:
     write(2_000)
