@@ -6,12 +6,13 @@ import asyncio
 import os
 import re
 import resource
+import signal
 import socket
 import ssl
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
@@ -37,6 +38,8 @@ MiB = 1 << 20
 TIMEOUT = 60
 PAGE = os.urandom(100_000)
 FLOOD_SECONDS = 30
+CROWD = 1_200
+"""Clients that call at the same moment. A pod of 512Mi admits so many."""
 GREEDY_SCRIPT = "local s, t = string.rep('x', 7e6), {} for i = 1, 30 do t[i] = s end return #cjson.encode(t)"
 """It takes all the memory that the interpreter may have."""
 ACCESS = """[nodes]
@@ -145,7 +148,7 @@ class Site(ExitStack):
                 raise BenchmarkImpossible("a connection was refused")
         return connection
 
-    def connect_grpc(self) -> None:
+    def connect_grpc(self) -> cache_pb2_grpc.CacheServiceStub:
         """The same on the gRPC port."""
         files = ((self.folder / name).read_bytes() for name in ("ca.crt", "site.key", "site.crt"))
         options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
@@ -153,11 +156,22 @@ class Site(ExitStack):
         stub = cache_pb2_grpc.CacheServiceStub(self.enter_context(channel))
         stub.Set(cache_pb2.SetRequest(key="page", value=PAGE), timeout=TIMEOUT)
         stub.Get(cache_pb2.GetRequest(key="page"), timeout=TIMEOUT)
+        return stub
 
-    def judge(self, figures: Row, is_good: bool, connections: int = 0) -> Row:
+    @contextmanager
+    def stalled(self) -> Iterator[None]:
+        """Stops the first node meanwhile. Requests then arrive together, as from many machines."""
+        self.nodes[0].process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.nodes[0].process.send_signal(signal.SIGCONT)
+
+    def judge(self, figures: Row, is_good: bool, connections: int = 0, in_kernel: int = 0) -> Row:
         """Adds the peak of the nodes' memory, its limit with so many connections, and the verdict."""
         if self._pod is not None:
             peak, allowed = max(peak_bytes(node.process.pid) for node in self.nodes), self._pod.limit
+            peak += in_kernel
             is_good &= all(node.is_running for node in self.nodes)
         else:
             peak = max(memory_of(node.process.pid, "VmHWM") for node in self.nodes if node.is_running)
@@ -179,7 +193,7 @@ def allow_files(number: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, number), hard))
 
 
-def cost_of_each(pid: int, connect: Callable[[], None]) -> str:
+def cost_of_each(pid: int, connect: Callable[[], object]) -> str:
     """Returns the kB that a connection adds, once the first ones have filled the holes of the heap."""
     sizes = []
     for number in (200, 1_000):
@@ -244,6 +258,51 @@ def all_connections(value_bytes: int, site: Site) -> Row:
     after = node.stats().entries / before
     figures |= {"entries kept": f"{kept:.0%} (goal: {least:.0%})", "entries afterwards": f"{after:.0%}"}
     return site.judge(figures | {"size before, MiB": f"{size / MiB:,.0f}"}, kept >= least and after >= 0.95)
+
+
+def pipelines_at_once(site: Site) -> Row:
+    def read(connection: socket.socket) -> None:
+        with connection.makefile("rb") as replies:
+            replies.read(250 * len(b"$2000\r\n%b\r\n" % PAGE[:2_000]))
+
+    allow_files(4 * CROWD)
+    site.start_full_pod(2_000)
+    connections = [site.connect_redis(PAGE[:2_000]) for _ in range(CROWD)]
+    time.sleep(2)
+    before = site.nodes[0].stats().entries
+    with site.stalled():
+        for connection in connections:
+            connection.sendall(b"GET page\r\n" * 250)
+    with ThreadPoolExecutor(CROWD) as pool:
+        list(pool.map(read, connections))
+    kept = site.nodes[0].stats().entries / before
+    return site.judge({"entries kept": f"{kept:.0%}"}, kept >= 0.8)
+
+
+def writes_at_once(site: Site) -> Row:
+    allow_files(4 * CROWD)
+    site.start_full_pod(2_000)
+    stubs = [site.connect_grpc() for _ in range(CROWD)]
+    request = cache_pb2.SetRequest(key="page", value=2 * PAGE)
+    with site.stalled():
+        calls = [stub.Set.future(request, timeout=TIMEOUT) for stub in stubs]
+        time.sleep(1)
+    return site.judge({"refused": f"{sum(call.exception() is not None for call in calls):,}"}, True)
+
+
+def uploads_in_a_stall(site: Site) -> Row:
+    """Adds the receive queues to the peak, as only version 2 of control groups does by itself."""
+    site.start_full_pod(2_000)
+    value = os.urandom(MiB)
+    connections = [site.connect_redis(value) for _ in range(CROWD // 4)]
+    commands = b"*3\r\n$3\r\nSET\r\n$4\r\npage\r\n$%d\r\n%b\r\n" % (len(value), value) * 3
+    with ThreadPoolExecutor(len(connections)) as pool, site.stalled():
+        for connection in connections:
+            pool.submit(connection.sendall, commands)
+        time.sleep(3)
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    queued = sum(int(row[4].partition(":")[2], 16) for row in rows if int(row[1][-4:], 16) == site.redis_port)
+    return site.judge({"in receive queues, MiB": f"{queued / MiB:,.0f}"}, True, in_kernel=queued)
 
 
 def fill_shares(site: Site, value_bytes: int, fraction: float = 0.73) -> int:
@@ -427,6 +486,9 @@ ROWS: dict[str, Callable[[Site], Row]] = {
     "TLS: 1,000 idle connections, 128 MiB": partial(idle_connections, 128, 1_000),
     "TLS: a full pod of 100 B values admits all the clients it can": partial(all_connections, 100),
     "TLS: a full pod of 2 kB values admits all the clients it can": partial(all_connections, 2_000),
+    "TLS: a full pod gets 1,200 pipelines at once": pipelines_at_once,
+    "TLS: a full pod gets 1,200 writes of 200 kB at once": writes_at_once,
+    "TLS: a full pod stalls amid 300 uploads": uploads_in_a_stall,
     "TLS: a full pod gets sessions and jobs": shares_return,
     "TLS: a full pod runs its first script": first_script,
     "TLS: a full pod writes a snapshot": snapshot,
