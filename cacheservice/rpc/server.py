@@ -335,8 +335,8 @@ class ServerOptions(NamedTuple):
     """The services, beside those with priority, that a few connections beyond the limit may call."""
     peer_services: tuple[str, ...] = ()
     """The services of other nodes, whose connections do not count against that limit."""
-    bulk_services: tuple[str, ...] = ()
-    """The services whose few callers may be far away. Only their receive buffers grow with the distance."""
+    node_services: tuple[str, ...] = ()
+    """The services that other nodes and regions call. Only their connections' receive buffers may grow."""
 
 
 class Server(Protocol):

@@ -7,7 +7,7 @@ import socket
 import sys
 from contextlib import suppress
 
-RECEIVE_BYTES = 128 << 10
+RECEIVE_BUFFER_BYTES = 128 << 10
 """What the kernel holds for a client whose requests are not read yet. It is Linux's initial size."""
 
 
@@ -18,7 +18,8 @@ def limit_receive_buffer(accepted: socket.socket) -> None:
     """
     if sys.platform == "linux":
         with suppress(OSError):  # The client may be gone.
-            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BYTES // 2)  # Linux doubles it.
+            # Linux doubles the size.
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES // 2)
 
 
 def has_hung_up(connected: socket.socket) -> bool:

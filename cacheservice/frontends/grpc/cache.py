@@ -75,7 +75,7 @@ class CacheServicer(KeyServicer):
         if not request.requests:
             return driver_pb2.BatchSetResponse()
         decode.message_size(request, self._max_message_bytes)
-        context.reserve_response(0)  # A refusal of the response would say that nothing was written.
+        context.reserve_response(0)  # So that the response is not refused once the writes are executed.
         results = await self._execute_batch(
             "requests", request.requests, lambda item: decode.set_(item, self._bounds), context
         )

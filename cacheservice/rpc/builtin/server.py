@@ -55,9 +55,9 @@ class BuiltinServer:
             reason = f"{max_connections:,} clients are connected to this node already (max_connections)"
             paths = self._priority_paths + tuple(f"/{service}/" for service in options.reserved_services)
             of_peers = tuple(f"/{service}/" for service in options.peer_services)
-            bulk = tuple(f"/{service}/" for service in options.bulk_services)
+            of_nodes = tuple(f"/{service}/" for service in options.node_services)
             limit = ConnectionLimit(
-                max_connections, paths, _too_many(reason), _too_many(_NO_MEMORY), of_peers, bulk
+                max_connections, paths, _too_many(reason), _too_many(_NO_MEMORY), of_peers, of_nodes
             )
         self._http2 = Server(
             self._methods.handlers,

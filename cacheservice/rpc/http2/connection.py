@@ -192,7 +192,8 @@ class Stream:
 
     def has_room_for(self, size: int) -> bool:
         """Whether a message of `size` bytes may be sent even if the peer does not accept it at once."""
-        return self.budget.shared_budget.allows(size, SMALL_BYTES) or not self.budget.is_overdrawn_by(size)
+        budget = self.budget
+        return budget.shared_budget.is_allowed(size, SMALL_BYTES) or not budget.is_overdrawn_by(size)
 
     def keep(self, size: int, may_refuse: bool = True) -> None:
         """Charges a request of `size` bytes until `release` or the end of the stream. Raises NoRoom."""

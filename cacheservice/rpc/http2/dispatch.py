@@ -45,9 +45,8 @@ class ConnectionLimit(NamedTuple):
     """The same if it is memory that the server lacks."""
     peer_paths: tuple[str, ...] = ()
     """Path prefixes of the calls between nodes. A trusted connection with no others is outside the limit."""
-    bulk_paths: tuple[str, ...] = ()
-    """Path prefixes of the calls of nodes, also in other regions. Any other limits its connection's receive
-    buffer, and so its bytes for each round trip."""
+    node_paths: tuple[str, ...] = ()
+    """The same with those of other regions. A connection with any other call gets a fixed receive buffer."""
 
 
 def reserve_of(max_connections: int) -> int:

@@ -35,9 +35,9 @@ SMALL_BYTES: Final = 1024 * 1024
 GUARANTEED_DIVISOR: Final = 16
 """A connection may use its limit divided by this number, even if others have overdrawn the budget."""
 MAX_OVERDRAFT: Final = 2
-TINY_BYTES: Final = 64 * 1024
-"""These two allowances add up over the connections. So at this multiple of the limit they shrink to so many
-bytes, which suffice for small calls and for the response to a write."""
+"""These two allowances add up over the connections, so they end at this multiple of the shared limit."""
+MIN_ALLOWANCE_BYTES: Final = 64 * 1024
+"""What remains of them then, so that small calls go on."""
 _NO_LIMIT: Final = 2**60
 
 
@@ -94,6 +94,7 @@ class MemoryBudget:
         self.call_bytes = 0
         """Estimated memory of open calls beyond each connection's first few, up to `max_call_bytes`.
 
+        It includes the parsed commands of long pipelines on the Redis port.
         It is not part of `used`, so that large messages and small calls cannot lock each other out.
         """
         self.shares: dict[str, CallerShare] = {}
@@ -122,9 +123,9 @@ class MemoryBudget:
         size = min(size, self.limit // 2)
         return bool(self.refusal) and self.total + size > self.limit + self.limit // 3
 
-    def allows(self, size: int, allowance: int) -> bool:
+    def is_allowed(self, size: int, allowance: int) -> bool:
         """Whether `size` bytes are within a connection's `allowance`; see MAX_OVERDRAFT."""
-        return size <= allowance and (size <= TINY_BYTES or self.total < MAX_OVERDRAFT * self.limit)
+        return size <= allowance and (size <= MIN_ALLOWANCE_BYTES or self.total < MAX_OVERDRAFT * self.limit)
 
     def free(self, size: int) -> None:
         self.used -= size
@@ -274,10 +275,10 @@ class ConnectionBudget:
 
     def is_overdrawn_by(self, size: int) -> bool:
         """Whether `size` more bytes overdraw the shared budget and exceed the guaranteed minimum."""
-        shared = self.shared_budget
+        shared, held = self.shared_budget, self.held + self.parked
         return (
             self._is_bounded
-            and not shared.allows(self.held + self.parked + size, shared.per_connection // GUARANTEED_DIVISOR)
+            and not shared.is_allowed(held + size, shared.per_connection // GUARANTEED_DIVISOR)
             and shared.is_overdrawn_by(size)
             and not self._is_guaranteed(size)
         )

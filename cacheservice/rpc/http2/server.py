@@ -155,7 +155,9 @@ class Server(Acceptor):
         if self._account_of is not None and self._accounts[protocol] == UNKNOWN_CALLERS:
             self._assign(protocol, stream)
         self._classify(protocol, stream)
-        if self._limit is not None and not stream.headers.get(":path", "").startswith(self._limit.bulk_paths):
+        path = stream.headers.get(":path", "")
+        is_of_node = self._limit is None or path.startswith(self._limit.node_paths)
+        if not is_of_node:
             protocol.limit_receive_buffer()
         if protocol in self._peers or (self._account_of and self._accounts[protocol] == UNKNOWN_CALLERS):
             return
@@ -165,7 +167,7 @@ class Server(Acceptor):
             if len(largest) > len(own) + 1:
                 self._reject(next(iter(largest)))
                 self._admit(protocol)
-        else:
+        elif not is_of_node or self._limit is None:  # Otherwise a later call may be a client's.
             protocol.connection.identify = None
 
     def _classify(self, protocol: Http2Protocol, stream: Stream) -> None:

@@ -47,7 +47,7 @@ class Defragmenter:
         self.stripe_bytes = most_entries // STRIPES
         self._least_overhead = min(self._least_overhead, self._overhead())
 
-    def count_connections(self, size: int) -> None:
+    def set_connection_bytes(self, size: int) -> None:
         """Takes the memory of the open connections."""
         self._closed += max(0, self._open - size)
         self._open = size
@@ -127,12 +127,14 @@ class Defragmenter:
         return gain >= max(evacuation.moved_bytes // 2, self.stripe_bytes // 16)
 
     def _compact_segments(self) -> Iterator[None]:
-        """Returns the old pages whenever the copies have taken new ones. A trim delays requests."""
-        trimmed = self._overhead()
+        """Frees the old pages only once the copies have taken new ones, because a trim delays requests."""
+        least = self._overhead()
         for _ in chain.from_iterable(part.compact() for part in self._parts):
-            if self._overhead() - trimmed >= self.stripe_bytes // 8:
+            overhead = self._overhead()
+            least = min(least, overhead)
+            if overhead - least >= self.stripe_bytes // 8:
                 return_free_memory()
-                trimmed = self._overhead()
+                least = self._overhead()
             yield
 
     def _overhead(self) -> int:

@@ -26,7 +26,7 @@ fifths of what is unused."""
 MEASURE_MS = 1_000
 """Interval at which the pod is measured. Reading its control group takes as long as a slice of upkeep."""
 REVIEW_PART = 256
-"""The loan is reviewed after that, and when this part of max_memory has been taken or freed."""
+"""The loan is reviewed every MEASURE_MS, and when this part of max_memory has been taken or freed."""
 ZONE_PART = 32
 MIN_ZONE_BYTES = 8 << 20
 """Width of the zone below the ceiling across which the limit of evictable entries falls to its minimum: one
@@ -71,20 +71,20 @@ class PodLimiter:
         *,
         region_bytes: int,
         connections: ConnectionMemory,
-        socket_bytes: Callable[[], int],
+        receive_buffers: Callable[[], int],
         lazy_free: Callable[[int], bool],
     ) -> None:
         """Grants the loan at once, because a restore or a handoff needs the room from its start.
 
         `resident` returns the memory of the process in bytes, and `in_flight` that of its messages.
-        `socket_bytes` returns how much the clients could make the kernel hold at once, which is not lent.
+        `receive_buffers` returns how much the clients could make the kernel hold at once, which is not lent.
         `lazy_free` gets the time, frees some of what has left the store, and returns whether more is left.
         """
         self.on_near_ceiling: Callable[[], None] = lambda: None
         """Called when `check` finds that `guard` has work, although nothing may have been written."""
         self._account, self._pod, self._clock, self._connections = account, pod, clock, connections
         self._resident, self._in_flight, self._lazy_free = resident, in_flight, lazy_free
-        self._socket_bytes = socket_bytes
+        self._receive_buffers = receive_buffers
         self._slack = SLACK_BYTES + region_bytes
         self._zone = max(MIN_ZONE_BYTES, account.max_bytes // ZONE_PART)
         self._least_step = account.max_bytes // REVIEW_PART
@@ -151,7 +151,7 @@ class PodLimiter:
         if self._clock.now_ms() >= self._measure_at:
             self._measure_at = self._clock.now_ms() + MEASURE_MS
             self._process_limit = self._pod.process_limit()
-            defragmenter.count_connections(self._connections.measure())
+            defragmenter.set_connection_bytes(self._connections.measure())
         self._set_bounds()
         size, pressure = self._size(), self._pressure()
         self._reviewed_size, self._reviewed_turnover = size, defragmenter.turnover()
@@ -192,7 +192,7 @@ class PodLimiter:
 
     def _set_bounds(self) -> None:
         account, pod = self._account, self._pod
-        self._target = min(self._process_limit - self._socket_bytes(), pod.max_target)
+        self._target = min(self._process_limit - self._receive_buffers(), pod.max_target)
         # Entries that are swapped out, or not written yet, must not make room for more than could fit.
         most = min(self._target - self._slack, pod.max_entry_bytes())
         self._max_loan = max(0, most - self._fillable_bytes())

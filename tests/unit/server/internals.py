@@ -16,6 +16,7 @@ from cacheservice.node.node import Node
 from cacheservice.resp import scripting
 from cacheservice.server.app import NodeServer
 from cacheservice.server.gateway import Gateway
+from cacheservice.server.process.memory import NodeBuffers
 
 
 def node_of(server: NodeServer) -> Node:
@@ -154,3 +155,7 @@ def is_interpreter_running() -> bool:
 def requests_in_flight(connection: Connection) -> int:
     """Returns the number of parsed commands that a connection of the Redis port holds."""
     return 0 if connection._window is None else len(connection._window.requests)
+
+
+def buffers_of(server: NodeServer) -> NodeBuffers:
+    return server._buffers

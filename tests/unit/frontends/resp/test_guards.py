@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from cacheservice.frontends.resp.batches import FREE_REQUESTS, REQUEST_BYTES
+from cacheservice.frontends.resp.batches import FREE_REQUESTS, REQUEST_OVERHEAD
 from cacheservice.frontends.resp.clients import PATIENCE_SECONDS, Clients
 from cacheservice.frontends.resp.listener import RedisListener
 from tests.certificates import NAME, Authority, put, settings_of
@@ -227,7 +227,7 @@ async def test_the_pipelines_of_all_clients_are_parsed_only_as_far_as_there_is_m
                 each.abort()
         await until(lambda: budget.call_bytes == budget.used == 0)
         watching.cancel()
-        assert 0 < max(sizes) <= len(clients) * FREE_REQUESTS + budget.max_call_bytes // 2 // REQUEST_BYTES
+        assert 0 < max(sizes) <= len(clients) * FREE_REQUESTS + budget.max_call_bytes // 2 // REQUEST_OVERHEAD
 
 
 async def test_large_commands_take_turns_when_memory_is_scarce() -> None:

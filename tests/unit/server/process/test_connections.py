@@ -17,13 +17,11 @@ from cacheservice.server import app
 from cacheservice.server.config import IDLE_CONNECTION_BYTES
 from cacheservice.server.services import REGION
 from cacheservice.testing import LocalCluster
-from cacheservice.util.sockets import RECEIVE_BYTES, limit_receive_buffer
+from cacheservice.util.sockets import RECEIVE_BUFFER_BYTES, limit_receive_buffer
 from cacheservice.v1.cache_pb2 import GetRequest, SetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.unit.frontends.resp.clients import redis_cluster
 from tests.waiting import until
-
-OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1)]
 
 
 async def test_both_ports_borrow_up_to_a_fifth_and_give_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,8 +90,7 @@ async def test_only_nodes_get_receive_buffers_that_grow(monkeypatch: pytest.Monk
         async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:
             with pytest.raises(grpc.aio.AioRpcError):
                 await channel.unary_unary(f"/{REGION}/Unknown")(b"")
-        assert len(limited) == 1, "neither the other node nor a region is limited"
-        async with grpc.aio.insecure_channel(cluster.addresses[0], OWN_CONNECTION) as channel:
+            assert len(limited) == 1, "neither the other node nor a region is limited"
             await CacheServiceStub(channel).Set(SetRequest(key="a", value=value))
             sizes = [each.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) for each in limited]
-    assert sizes == [RECEIVE_BYTES] * 2
+    assert sizes == [RECEIVE_BUFFER_BYTES] * 2

@@ -73,7 +73,7 @@ class Process:
             lambda: self.in_flight,
             region_bytes=0,
             connections=ConnectionMemory(MiB, 0, lambda: self.connections),
-            socket_bytes=lambda: self.sockets,
+            receive_buffers=lambda: self.sockets,
             lazy_free=self._lazy_free,
         )
 
@@ -418,7 +418,7 @@ configure_allocator()
 store, numbers, target = Store(32 << 20), itertools.count(), 200 << 20
 pod = PodMemory(lambda: target + (8 << 20), target, 0, lambda: sys.maxsize)
 more = {"region_bytes": 0, "connections": ConnectionMemory(0, 0), "lazy_free": lambda _: False}
-more["socket_bytes"] = int
+more["receive_buffers"] = int
 limiter = PodLimiter(MemoryAccount([store]), pod, ManualClock(), resident_bytes, lambda: 0, **more)
 while not store.stats.evictions:
     write(2_000)
