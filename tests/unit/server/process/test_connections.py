@@ -88,8 +88,9 @@ async def test_only_nodes_get_receive_buffers_that_grow(monkeypatch: pytest.Monk
     async with redis_cluster(2) as cluster:
         assert await (await cluster.connect())(["SET", "a", value]) == b"OK"
         async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:
+            of_a_region: Any = channel.unary_unary(f"/{REGION}/Unknown")
             with pytest.raises(grpc.aio.AioRpcError):
-                await channel.unary_unary(f"/{REGION}/Unknown")(b"")
+                await of_a_region(b"")
             assert len(limited) == 1, "neither the other node nor a region is limited"
             await CacheServiceStub(channel).Set(SetRequest(key="a", value=value))
             sizes = [each.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) for each in limited]
