@@ -165,7 +165,8 @@ async def test_lettuce_hears_of_a_failover_without_a_right_or_a_name(tmp_path: P
 
 
 async def test_only_lettuce_hears_of_a_failover_among_all_topics() -> None:
-    async with redis_cluster(2) as cluster:
+    # A node that stops without a drain counts as lost, which disconnects the subscribers of patterns.
+    async with redis_cluster(2, drain_seconds=30) as cluster:
         lettuce, other, publisher = [await cluster.connect("n1") for _ in range(3)]
         await lettuce.pipeline("CLIENT SETINFO LIB-NAME Lettuce(spring-data-redis_v4)", "PSUBSCRIBE *")
         await other("PSUBSCRIBE *")
