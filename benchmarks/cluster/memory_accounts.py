@@ -305,6 +305,26 @@ def uploads_in_a_stall(site: Site) -> Row:
     return site.judge({"in receive queues, MiB": f"{queued / MiB:,.0f}"}, True, in_kernel=queued)
 
 
+def uploads_to_replicate(site: Site) -> Row:
+    """Each is read faster than it is forwarded and replicated."""
+
+    def write(number: int) -> bool:
+        with suppress(OSError):
+            connection, key = connections[number], b"%04d" % number
+            connection.sendall(b"*3\r\n$3\r\nSET\r\n$4\r\n%b\r\n$%d\r\n" % (key, MiB))
+            connection.sendall(value)
+            return connection.recv(100) == b"+OK\r\n"
+        return False
+
+    allow_files(4 * CROWD)
+    site.start_full_pod(2_000, nodes=3)
+    value = os.urandom(MiB) + b"\r\n"
+    connections = [site.connect_redis(PAGE[:2_000]) for _ in range(CROWD // 2)]
+    with ThreadPoolExecutor(len(connections)) as pool:
+        written = sum(pool.map(write, range(len(connections))))
+    return site.judge({"failed": str(len(connections) - written)}, True)
+
+
 def fill_shares(site: Site, value_bytes: int, fraction: float = 0.73) -> int:
     """Writes that fraction of each share that never evicts. Returns how many writes were refused."""
     client, value, refused = site.redis(), os.urandom(value_bytes), 0
@@ -489,6 +509,7 @@ ROWS: dict[str, Callable[[Site], Row]] = {
     "TLS: a full pod gets 1,200 pipelines at once": pipelines_at_once,
     "TLS: a full pod gets 1,200 writes of 200 kB at once": writes_at_once,
     "TLS: a full pod stalls amid 300 uploads": uploads_in_a_stall,
+    "TLS: a full pod replicates 600 uploads": uploads_to_replicate,
     "TLS: a full pod gets sessions and jobs": shares_return,
     "TLS: a full pod runs its first script": first_script,
     "TLS: a full pod writes a snapshot": snapshot,

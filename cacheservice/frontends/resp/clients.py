@@ -1,7 +1,9 @@
 """Limits the number of clients and their memory.
 
 RESP cannot refuse a command that is still arriving, nor take back a reply. So when pausing is not enough, a
-client is disconnected, as with Redis's `maxmemory-clients`.
+client is disconnected, as with Redis's `maxmemory-clients`. That does not free its commands in execution,
+which pile up if they arrive faster than they are replicated. So uploads wait once those take half of the
+budget, and all but small commands are refused once they take all of it.
 """
 
 from __future__ import annotations
@@ -33,6 +35,9 @@ class Client:
         """The application that is charged; "" for a trusted client, and None before authentication."""
         self.is_busy = False
         """Whether the client waits for the node."""
+        self.executing_bytes = 0
+        self.executing_account: str | None = None
+        """The size and the account of its commands in execution, which outlive a disconnection."""
         self.age_seconds = 0
         self.idle_seconds = 0
         self.stalled_seconds = 0
@@ -67,6 +72,9 @@ class Clients:
         """The clients that are not admitted, with the age by which they must be."""
         self._uploads: dict[str | None, dict[Client, None]] = {}
         """By account, the clients in the middle of a large command, in the order in which they began."""
+        self._executing_bytes = 0
+        self._executing: dict[str | None, int] = {}
+        """The bytes of the commands in execution, for each account that has any."""
 
     def count_admitted(self) -> int:
         return len(self.by_id) - len(self._anonymous)
@@ -132,12 +140,42 @@ class Clients:
             return not self.budget.is_scarce or (next(iter(queue)) is client and self._has_room(client))
         if client in queue:
             del queue[client]
-            if queue:
-                self.budget.soon(next(iter(queue)).regulate)
+            self._resume_upload(client.account)
         return False
+
+    def set_executing(self, client: Client, size: int) -> None:
+        """Records the bytes of a client's commands that the node executes."""
+        if not client.executing_bytes:
+            client.executing_account = client.account
+        account, change = client.executing_account, size - client.executing_bytes
+        client.executing_bytes = size
+        self._executing_bytes += change
+        if total := self._executing.pop(account, 0) + change:
+            self._executing[account] = total
+        if change < 0:
+            for each in self._uploads:
+                self._resume_upload(each)
+
+    def is_overloaded(self, client: Client) -> bool:
+        """Whether the client may begin only small commands."""
+        return self._exceeds_share(client, self.budget.limit)
+
+    def _exceeds_share(self, client: Client, limit: int) -> bool:
+        """Whether others' commands in execution exceed the limit, and those of its account an equal part."""
+        own = client.executing_bytes
+        return (
+            self._executing_bytes - own > limit
+            and (self._executing.get(client.account, 0) - own) * len(self._executing) > limit
+        )
+
+    def _resume_upload(self, account: str | None) -> None:
+        if queue := self._uploads.get(account):
+            self.budget.soon(next(iter(queue)).regulate)
 
     def _has_room(self, client: Client) -> bool:
         """Whether an upload is small, or other work leaves it half of the memory. `tick` asks again."""
+        if self._exceeds_share(client, self.budget.limit // 2):
+            return False
         if _held(client) <= self.budget.limit // _LONG_UPLOAD_PART:
             return True
         uploaded = sum([_held(each) for queue in self._uploads.values() for each in queue])

@@ -45,7 +45,7 @@ from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Re
 from cacheservice.resp.slices import any_unfinished
 from cacheservice.resp.table import COMMANDS
 from cacheservice.rpc.connection_pool import ConnectionPool
-from cacheservice.rpc.server import ConnectionBudget, internal_error
+from cacheservice.rpc.server import ConnectionBudget, internal_error, no_room
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway, Publisher
 from cacheservice.server.script_cache import ScriptCache
@@ -233,6 +233,10 @@ class Connection(Client):
             return local.run(self, args)
         return run_to_end(self, args)
 
+    def may_begin(self, size: int) -> bool:
+        """Whether there is memory to execute commands of `size` bytes."""
+        return size <= FREE_BYTES or not self.port.clients.is_overloaded(self)
+
     def count_refusal(self, args: list[bytes], reply: Reply) -> None:
         """Counts the reply to a command if it is an error that Redis would not have given."""
         self.port.stats.refusals.check_reply(args, reply)
@@ -286,7 +290,9 @@ class Connection(Client):
 
     def quit(self) -> None:
         """Closes after the reply to the current command."""
+        size = self._parser.command_bytes
         self._parser, self._next = Parser(0), None
+        self._parser.command_bytes = size  # A command that runs alone stays charged until it ends.
         self.finish()
 
     def abort(self) -> None:
@@ -436,7 +442,8 @@ class Connection(Client):
             name = args[0].lower()
             if name in LOCAL_NAMES or (self.tracking is not None and self.tracking.must_run_alone(args)):
                 break
-            if self._outdated_by(args):
+            size = self._parser.command_bytes + (0 if window is None else window.request_bytes)
+            if self._outdated_by(args) or not self.may_begin(size):
                 break
             try:
                 request = request_of(name, args, self.version, self.database, colocation)
@@ -545,6 +552,8 @@ class Connection(Client):
         if names := self._outdated_by(args):
             error = value_too_large(max(map(len, args)), self.port.max_value_bytes)
             return refuse(self, names, error_reply(error))
+        if self.tally is None and not self.may_begin(self._parser.command_bytes):
+            raise no_room()
         return self.execute(args)
 
     def _refuse_abridged(self, args: list[bytes]) -> Reply:
@@ -585,19 +594,23 @@ class Connection(Client):
     def regulate(self) -> None:
         """Charges the budget for input and pushes, and pauses or resumes reading."""
         unparsed = self._parser.held_bytes()
-        held = unparsed + self._push_bytes + (0 if self._window is None else self._window.request_bytes)
+        commands = 0 if self._window is None else self._window.request_bytes
         if self._next is not None or (self.is_busy and self._window is None):
-            held += self._parser.command_bytes
-        if held <= FREE_BYTES and not (self._charged or self.budget.held):
+            commands += self._parser.command_bytes
+        held = unparsed + self._push_bytes + commands
+        if held <= FREE_BYTES and not (self._charged or self.budget.held or self.executing_bytes):
             return
         if held > self._charged:
             self.budget.hold(held - self._charged)
         else:
             self.budget.free(self._charged - held)
         self._charged = held
+        clients, is_large = self.port.clients, unparsed > LARGE_BYTES
+        executing = commands + self.multi.size if self.is_busy else 0
+        if executing != self.executing_bytes:
+            clients.set_executing(self, executing)
         if self.is_closed:
             return
-        clients, is_large = self.port.clients, unparsed > LARGE_BYTES
         is_paused = self._parser.is_paused  # Such a client keeps its place among the uploads.
         may_upload = clients.may_upload(self, is_large and (self._needs_input or is_paused))
         should_read = (may_upload and not (is_paused or self._has_read_much)) or not is_large

@@ -21,13 +21,13 @@ class MultiState:
         """If it has only unconditional writes and became too large, the keys that it would have replaced."""
         self._budget = budget
         self._max_bytes = max_bytes
-        self._bytes = 0
+        self.size = 0
 
     def charge(self, size: int) -> None:
         """Accounts for `size` more bytes. Raises TooLarge beyond the limit."""
-        if self._bytes + size > self._max_bytes:
+        if self.size + size > self._max_bytes:
             raise TooLarge(f"ERR a transaction must be at most {self._max_bytes} bytes (max_message_bytes)")
-        self._bytes += size
+        self.size += size
         self._budget.hold(size)
 
     def overflow(self, refused: list[bytes]) -> None:
@@ -52,6 +52,6 @@ class MultiState:
 
     def clear(self) -> None:
         self.outdated = None
-        if self._bytes:
-            self._budget.free(self._bytes)
-        self.watched, self.commands, self.has_failed, self._bytes = {}, [], False, 0
+        if self.size:
+            self._budget.free(self.size)
+        self.watched, self.commands, self.has_failed, self.size = {}, [], False, 0

@@ -37,6 +37,7 @@ from cacheservice.resp.slices import indivisible
 from cacheservice.resp.splitting import may_split
 from cacheservice.resp.table import lookup
 from cacheservice.resp.transaction import build
+from cacheservice.rpc.server import no_room
 
 MAX_QUEUED: Final = 5 * MAX_BATCH
 """Maximum number of commands between MULTI and EXEC."""
@@ -114,8 +115,15 @@ def discard(connection: Connection, _: list[bytes]) -> Reply:
 
 
 @command("exec", 1, "Commands without keys, such as `PUBLISH`, run after the commit.")
-async def exec_(connection: Connection, _: list[bytes]) -> Reply:
+def exec_(connection: Connection, _: list[bytes]) -> Reply:
     _leave(connection, "EXEC")
+    if not (connection.multi.has_failed or connection.may_begin(connection.multi.size)):
+        connection.multi.clear()
+        raise no_room()
+    return _exec(connection)
+
+
+async def _exec(connection: Connection) -> Reply:
     state = connection.multi
     try:
         if state.has_failed:

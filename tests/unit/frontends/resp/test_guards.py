@@ -14,11 +14,13 @@ import pytest
 import uvloop
 
 from cacheservice.frontends.resp.batches import FREE_REQUESTS, REQUEST_OVERHEAD
-from cacheservice.frontends.resp.clients import PATIENCE_SECONDS, Clients
+from cacheservice.frontends.resp.clients import LARGE_BYTES, PATIENCE_SECONDS, Client, Clients
 from cacheservice.frontends.resp.listener import RedisListener
+from cacheservice.resp.protocol import Reply, encode
+from cacheservice.rpc.server import ConnectionBudget
 from tests.certificates import NAME, Authority, put, settings_of
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
-from tests.unit.server.internals import not_joined, redis_listener_of, requests_in_flight
+from tests.unit.server.internals import not_joined, redis_connections, redis_listener_of, requests_in_flight
 from tests.unit.server.telemetry.fetching import samples_of
 from tests.waiting import until
 
@@ -252,6 +254,57 @@ async def test_while_the_node_overdraws_the_budget_a_long_upload_waits_and_no_cl
         clients.budget.free(forwarded)
         clients.tick()
         assert await redis.receive() == b"OK"
+
+
+@pytest.mark.parametrize("is_transaction", [False, True])
+async def test_commands_that_await_their_replica_are_bounded_after_their_clients_have_gone(
+    is_transaction: bool,
+) -> None:
+    async with redis_cluster(2, max_buffer_memory="1MiB") as cluster:
+        clients, redis = clients_of(cluster), await cluster.connect()
+        writers = [await cluster.connect() for _ in range(60)]
+        await asyncio.gather(*(each("PING") for each in writers))
+        # The loop does not run meanwhile, so that no write can be replicated.
+        for number, connection in enumerate(redis_connections(cluster.servers["n1"])[1:]):
+            write: list[Reply] = [b"SET", b"%d" % number, bytes(50_000)]
+            commands = [[b"MULTI"], write, [b"EXEC"]] if is_transaction else [write]
+            for command in commands:
+                connection.data_received(encode(command, 2))
+            connection.abort()
+        await until(lambda: clients.budget.used == 0)
+        written = await redis(["EXISTS", *map(str, range(60))])
+        assert 0 < written <= clients.budget.limit // 50_000 + 1
+        assert await redis(["SET", "a", bytes(50_000)]) == b"OK"
+
+
+async def test_beside_many_commands_in_execution_uploads_wait_and_then_only_small_commands_begin(
+    guarded: RedisCluster, tls: ssl.SSLContext
+) -> None:
+    shop, web = [await guarded.connect(ssl=tls) for _ in range(2)]
+    await asyncio.gather(shop("AUTH shop"), web("AUTH web"))
+    clients = clients_of(guarded)
+    uploading, executing = (
+        next(iter(clients.by_id.values())),
+        Client(ConnectionBudget(clients.budget, is_bounded=True)),
+    )
+    executing.account = "shop"
+    large, limit = bytes(10_000), clients.budget.limit
+    clients.budget.used += limit
+    clients.set_executing(executing, limit + 1)
+
+    assert await shop.pipeline(*[f"SET shop:{n} {'x' * 1_000}" for n in range(20)]) == [b"OK"] * 20
+    assert "in flight" in await shop(["SET", "shop:a", large])
+    assert "in flight" in (await shop.pipeline("MULTI", ["SET", "shop:a", large], "EXEC"))[2]
+    assert await shop("GET shop:a") is None
+    assert await web(["SET", "web:a", bytes(500_000)]) == b"OK"
+
+    clients.set_executing(executing, limit // 2 + 1)
+    assert await shop(["SET", "shop:a", large]) == b"OK"
+    shop.send(["SET", "shop:a", bytes(1_000_000)])
+    await until(lambda: uploading.budget.held > LARGE_BYTES)
+    assert not clients.may_upload(uploading, True)
+    clients.set_executing(executing, 0)
+    assert await shop.receive() == b"OK"
 
 
 async def test_incomplete_commands_cannot_overdraw_the_budget() -> None:
