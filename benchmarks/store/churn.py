@@ -132,8 +132,9 @@ class Ours(Valkey):
 
     def lock(self, names: Sequence[str]) -> None:
         async def hold(name: str) -> None:
-            async with self._client.lock(name):
-                pass
+            lock = self._client.lock(name)
+            await lock.acquire()
+            await lock.release()  # Unlike `async with`, this accepts that the lock was evicted.
 
         async def hold_all() -> None:
             await asyncio.gather(*map(hold, names))
