@@ -15,6 +15,7 @@ final class Workers extends ThreadPoolExecutor {
   private final ScheduledExecutorService timer;
   private final Map<Thread, Long> busySince = new ConcurrentHashMap<>();
   private final AtomicBoolean isWatched = new AtomicBoolean();
+  private long completed;
 
   Workers(ThreadFactory threads, ScheduledExecutorService timer) {
     super(UNBLOCKED, Integer.MAX_VALUE, 60, TimeUnit.SECONDS, new LinkedBlockingQueue<>(), threads, (task, pool) -> task.run());
@@ -37,7 +38,13 @@ final class Workers extends ThreadPoolExecutor {
   private void resize() {
     isWatched.set(false);
     long now = System.nanoTime();
-    setCorePoolSize(UNBLOCKED + (int) busySince.values().stream().filter(since -> now - since >= BLOCKED_AFTER).count());
+    long before = completed;
+    completed = getCompletedTaskCount();
+    // Threads that take turns at a monitor would only wait longer, and so count as blocked, if there were more of them.
+    boolean takeTurns = completed > before;
+    setCorePoolSize(UNBLOCKED + (int) busySince.entrySet().stream()
+        .filter(busy -> now - busy.getValue() >= BLOCKED_AFTER && !(takeTurns && busy.getKey().getState() == Thread.State.BLOCKED))
+        .count());
     watch();
   }
 }
