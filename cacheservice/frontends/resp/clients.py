@@ -72,7 +72,6 @@ class Clients:
         """The clients that are not admitted, with the age by which they must be."""
         self._uploads: dict[str | None, dict[Client, None]] = {}
         """By account, the clients in the middle of a large command, in the order in which they began."""
-        self._executing_bytes = 0
         self._executing: dict[str | None, int] = {}
         """The bytes of the commands in execution, for each account that has any."""
 
@@ -149,7 +148,6 @@ class Clients:
             client.executing_account = client.account
         account, change = client.executing_account, size - client.executing_bytes
         client.executing_bytes = size
-        self._executing_bytes += change
         if total := self._executing.pop(account, 0) + change:
             self._executing[account] = total
         if change < 0:
@@ -164,7 +162,7 @@ class Clients:
         """Whether others' commands in execution exceed the limit, and those of its account an equal part."""
         own = client.executing_bytes
         return (
-            self._executing_bytes - own > limit
+            sum(self._executing.values()) - own > limit
             and (self._executing.get(client.account, 0) - own) * len(self._executing) > limit
         )
 
