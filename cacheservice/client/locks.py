@@ -39,6 +39,7 @@ from cacheservice.errors import (
 from cacheservice.rpc.channel import real_time
 from cacheservice.util import exits
 from cacheservice.util.futures import running_loop
+from cacheservice.v1.cache_pb2 import LOCK_KIND_EXCLUSIVE, LockKind
 
 _log = logging.getLogger(__name__)
 
@@ -73,11 +74,14 @@ def repeated_releases(owner: object) -> list[Claim]:
 class Claim:
     """One acquisition of a lock, until its release. Lock and SyncLock run its steps, one at a time."""
 
-    def __init__(self, key: str, ttl: float, wait: float, label: bytes = b"") -> None:
+    def __init__(
+        self, key: str, ttl: float, wait: float, label: bytes = b"", kind: LockKind = LOCK_KIND_EXCLUSIVE
+    ) -> None:
         self.token = 0
         self.is_lost = False
         self.process = os.getpid()
         self._key = key
+        self._kind = kind
         self._ttl = ttl
         self.holder = label + secrets.token_hex(16).encode()
         """Unique even among equal labels, or a repeated release could end a later acquisition."""
@@ -198,7 +202,9 @@ class Claim:
         Only an acknowledged write extends the lock, and it counts from before it was sent.
         """
         for _ in range(_MAX_WRITES):
-            request = pb.SetRequest(key=self._key, value=self.holder, ttl_seconds=self._ttl, exact_ttl=True)
+            request = pb.SetRequest(
+                key=self._key, value=self.holder, ttl_seconds=self._ttl, exact_ttl=True, lock=self._kind
+            )
             if self._version:
                 request.if_version = self._version
             else:
@@ -248,6 +254,7 @@ class BaseLock:
         if on_lost is not None and (not callable(on_lost) or iscoroutinefunction(on_lost)):
             raise TypeError("on_lost must be a function that is not async")
         self._on_lost = on_lost
+        self.kind: LockKind = LOCK_KIND_EXCLUSIVE
         self._claim: Claim | None = None
 
     @property
@@ -268,7 +275,7 @@ class BaseLock:
             raise self._lost_error()
 
     def _new_claim(self) -> Claim:
-        claim = Claim(self.name, self._ttl, self._wait)
+        claim = Claim(self.name, self._ttl, self._wait, kind=self.kind)
         if self._claim is not None:
             raise RuntimeError("this lock is in use and not reentrant: call `lock` in each task or thread")
         self._claim = claim

@@ -31,6 +31,7 @@ from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.contrib.shared_client import SharedClient
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, LockBusy, Overloaded, Unavailable
 from cacheservice.util.interruptions import raise_if_interrupted
+from cacheservice.v1.cache_pb2 import LOCK_KIND_BEST_EFFORT
 
 _log = logging.getLogger(__name__)
 
@@ -135,8 +136,9 @@ class _Locks:
             return True
         result: SyncLock | bool
         try:
-            # Unlike with `acquire`, the renewals end if the holder drops the lock.
-            result = shared.client.lock(key, LOCK_TTL_SECONDS, wait=0).__enter__()
+            lock = shared.client.lock(key, LOCK_TTL_SECONDS, wait=0)
+            lock.kind = LOCK_KIND_BEST_EFFORT
+            result = lock.__enter__()  # Unlike with `acquire`, the renewals end if the holder drops the lock.
         except LockBusy:
             result = False
         except CacheServiceError as error:

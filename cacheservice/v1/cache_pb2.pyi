@@ -84,6 +84,30 @@ GET_OUTCOME_ABSENT: GetOutcome.ValueType  # 4
 """A negative entry: the key was Set with `absent`, because the origin has no value for it."""
 Global___GetOutcome: _TypeAlias = GetOutcome  # noqa: Y015
 
+class _LockKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LockKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LockKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LOCK_KIND_UNSPECIFIED: _LockKind.ValueType  # 0
+    """The entry is no lock."""
+    LOCK_KIND_EXCLUSIVE: _LockKind.ValueType  # 1
+    """The lock must not have two holders."""
+    LOCK_KIND_BEST_EFFORT: _LockKind.ValueType  # 2
+    """The lock only spares work, such as a query, so a second holder is better than none."""
+
+class LockKind(_LockKind, metaclass=_LockKindEnumTypeWrapper):
+    """What a lock is for."""
+
+LOCK_KIND_UNSPECIFIED: LockKind.ValueType  # 0
+"""The entry is no lock."""
+LOCK_KIND_EXCLUSIVE: LockKind.ValueType  # 1
+"""The lock must not have two holders."""
+LOCK_KIND_BEST_EFFORT: LockKind.ValueType  # 2
+"""The lock only spares work, such as a query, so a second holder is better than none."""
+Global___LockKind: _TypeAlias = LockKind  # noqa: Y015
+
 class _SetOutcome:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -377,6 +401,7 @@ class SetRequest(_message.Message):
     ABSENT_FIELD_NUMBER: _builtins.int
     EXACT_TTL_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
+    LOCK_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     value: _builtins.bytes
@@ -423,6 +448,8 @@ class SetRequest(_message.Message):
     """True: the entry ends exactly after ttl_seconds, as a lock must: without the namespace's jitter, and without stale
     periods. ttl_seconds must then be above 0, and at most the namespace's max_ttl_seconds.
     """
+    lock: Global___LockKind.ValueType
+    """Says that the write acquires or renews a lock. `exact_ttl` must then be true."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Labels by which InvalidateTag removes the entry: at most 16, each 1 to 128 bytes without NUL."""
@@ -449,10 +476,11 @@ class SetRequest(_message.Message):
         absent: _builtins.bool = ...,
         exact_ttl: _builtins.bool = ...,
         attempt: Global___Attempt | None = ...,
+        lock: Global___LockKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "attempt", b"attempt", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "attempt", b"attempt", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "lock", b"lock", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["if_absent", "if_present", "if_version"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	driver "cacheservice/driver/v1"
+	pb "cacheservice/v1"
 )
 
 const (
@@ -130,7 +131,9 @@ func (l *Lock) renew() {
 // write creates or renews the entry. Only an acknowledged write extends the lock, from before it was sent.
 func (l *Lock) write(ctx context.Context) error {
 	for range maxLockWrites {
-		request := &driver.SetRequest{Key: l.key, Value: l.holder, TtlSeconds: seconds(l.ttl), ExactTtl: true}
+		request := &driver.SetRequest{
+			Key: l.key, Value: l.holder, TtlSeconds: seconds(l.ttl), ExactTtl: true, Lock: pb.LockKind_LOCK_KIND_EXCLUSIVE,
+		}
 		if request.Condition = (&driver.SetRequest_IfAbsent{IfAbsent: true}); l.version != 0 {
 			request.Condition = &driver.SetRequest_IfVersion{IfVersion: l.version}
 		}

@@ -544,6 +544,7 @@ class SetRequest(_message.Message):
     ABSENT_FIELD_NUMBER: _builtins.int
     EXACT_TTL_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
+    LOCK_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     UPLOAD_FIELD_NUMBER: _builtins.int
     key: _builtins.str
@@ -559,6 +560,7 @@ class SetRequest(_message.Message):
     stale_if_error_seconds: _builtins.float
     absent: _builtins.bool
     exact_ttl: _builtins.bool
+    lock: _cache_pb2.LockKind.ValueType
     collection: _builtins.bool
     """True: `value` is a collection in the form in which Scan lists its value, to copy it to another cluster.
     Anything else in `value` is INVALID_ARGUMENT.
@@ -589,12 +591,13 @@ class SetRequest(_message.Message):
         absent: _builtins.bool = ...,
         exact_ttl: _builtins.bool = ...,
         attempt: _cache_pb2.Attempt | None = ...,
+        lock: _cache_pb2.LockKind.ValueType = ...,
         collection: _builtins.bool = ...,
         upload: Global___Upload | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "upload", b"upload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "attempt", b"attempt", "collection", b"collection", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "upload", b"upload", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "attempt", b"attempt", "collection", b"collection", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "lock", b"lock", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "upload", b"upload", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["if_absent", "if_present", "if_version"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015

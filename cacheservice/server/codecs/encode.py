@@ -458,6 +458,8 @@ def _fill_set_request(request: driver_pb2.SetRequest, operation: Set) -> None:
     request.min_replicas, request.lease_token = operation.min_replicas, operation.lease_token
     request.absent, request.collection = operation.absent, operation.collection
     request.exact_ttl = operation.exact_ttl
+    if operation.lock:
+        request.lock = operation.lock  # type: ignore[assignment]
     if operation.tags:
         request.tags.extend(operation.tags)
     if operation.if_absent:

@@ -140,6 +140,59 @@ func (GetOutcome) EnumDescriptor() ([]byte, []int) {
 	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{1}
 }
 
+// What a lock is for.
+type LockKind int32
+
+const (
+	// The entry is no lock.
+	LockKind_LOCK_KIND_UNSPECIFIED LockKind = 0
+	// The lock must not have two holders.
+	LockKind_LOCK_KIND_EXCLUSIVE LockKind = 1
+	// The lock only spares work, such as a query, so a second holder is better than none.
+	LockKind_LOCK_KIND_BEST_EFFORT LockKind = 2
+)
+
+// Enum value maps for LockKind.
+var (
+	LockKind_name = map[int32]string{
+		0: "LOCK_KIND_UNSPECIFIED",
+		1: "LOCK_KIND_EXCLUSIVE",
+		2: "LOCK_KIND_BEST_EFFORT",
+	}
+	LockKind_value = map[string]int32{
+		"LOCK_KIND_UNSPECIFIED": 0,
+		"LOCK_KIND_EXCLUSIVE":   1,
+		"LOCK_KIND_BEST_EFFORT": 2,
+	}
+)
+
+func (x LockKind) Enum() *LockKind {
+	p := new(LockKind)
+	*p = x
+	return p
+}
+
+func (x LockKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (LockKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_cacheservice_v1_cache_proto_enumTypes[2].Descriptor()
+}
+
+func (LockKind) Type() protoreflect.EnumType {
+	return &file_cacheservice_v1_cache_proto_enumTypes[2]
+}
+
+func (x LockKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use LockKind.Descriptor instead.
+func (LockKind) EnumDescriptor() ([]byte, []int) {
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{2}
+}
+
 // Whether a write took place.
 type SetOutcome int32
 
@@ -177,11 +230,11 @@ func (x SetOutcome) String() string {
 }
 
 func (SetOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[2].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[3].Descriptor()
 }
 
 func (SetOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[2]
+	return &file_cacheservice_v1_cache_proto_enumTypes[3]
 }
 
 func (x SetOutcome) Number() protoreflect.EnumNumber {
@@ -190,7 +243,7 @@ func (x SetOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SetOutcome.Descriptor instead.
 func (SetOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{2}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{3}
 }
 
 // Why a Set stored nothing.
@@ -239,11 +292,11 @@ func (x NotStoredReason) String() string {
 }
 
 func (NotStoredReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[3].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[4].Descriptor()
 }
 
 func (NotStoredReason) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[3]
+	return &file_cacheservice_v1_cache_proto_enumTypes[4]
 }
 
 func (x NotStoredReason) Number() protoreflect.EnumNumber {
@@ -252,7 +305,7 @@ func (x NotStoredReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use NotStoredReason.Descriptor instead.
 func (NotStoredReason) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{3}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
 }
 
 // The outcome of Delete.
@@ -296,11 +349,11 @@ func (x DeleteOutcome) String() string {
 }
 
 func (DeleteOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[4].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[5].Descriptor()
 }
 
 func (DeleteOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[4]
+	return &file_cacheservice_v1_cache_proto_enumTypes[5]
 }
 
 func (x DeleteOutcome) Number() protoreflect.EnumNumber {
@@ -309,7 +362,7 @@ func (x DeleteOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DeleteOutcome.Descriptor instead.
 func (DeleteOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{4}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
 }
 
 // The outcome of Touch.
@@ -349,11 +402,11 @@ func (x TouchOutcome) String() string {
 }
 
 func (TouchOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[5].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[6].Descriptor()
 }
 
 func (TouchOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[5]
+	return &file_cacheservice_v1_cache_proto_enumTypes[6]
 }
 
 func (x TouchOutcome) Number() protoreflect.EnumNumber {
@@ -362,7 +415,7 @@ func (x TouchOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TouchOutcome.Descriptor instead.
 func (TouchOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{5}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
 }
 
 // What a loader's error means. An old value answers an outage, and never replaces the application's own answer.
@@ -410,11 +463,11 @@ func (x ErrorKind) String() string {
 }
 
 func (ErrorKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[6].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[7].Descriptor()
 }
 
 func (ErrorKind) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[6]
+	return &file_cacheservice_v1_cache_proto_enumTypes[7]
 }
 
 func (x ErrorKind) Number() protoreflect.EnumNumber {
@@ -423,7 +476,7 @@ func (x ErrorKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ErrorKind.Descriptor instead.
 func (ErrorKind) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{6}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
 }
 
 // The outcome of ReleaseLease.
@@ -463,11 +516,11 @@ func (x ReleaseLeaseOutcome) String() string {
 }
 
 func (ReleaseLeaseOutcome) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_v1_cache_proto_enumTypes[7].Descriptor()
+	return file_cacheservice_v1_cache_proto_enumTypes[8].Descriptor()
 }
 
 func (ReleaseLeaseOutcome) Type() protoreflect.EnumType {
-	return &file_cacheservice_v1_cache_proto_enumTypes[7]
+	return &file_cacheservice_v1_cache_proto_enumTypes[8]
 }
 
 func (x ReleaseLeaseOutcome) Number() protoreflect.EnumNumber {
@@ -476,7 +529,7 @@ func (x ReleaseLeaseOutcome) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ReleaseLeaseOutcome.Descriptor instead.
 func (ReleaseLeaseOutcome) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{7}
+	return file_cacheservice_v1_cache_proto_rawDescGZIP(), []int{8}
 }
 
 // Asks for one entry.
@@ -711,7 +764,9 @@ type SetRequest struct {
 	// periods. ttl_seconds must then be above 0, and at most the namespace's max_ttl_seconds.
 	ExactTtl bool `protobuf:"varint,14,opt,name=exact_ttl,json=exactTtl,proto3" json:"exact_ttl,omitempty"`
 	// Makes retries safe.
-	Attempt       *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Attempt *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// Says that the write acquires or renews a lock. `exact_ttl` must then be true.
+	Lock          LockKind `protobuf:"varint,16,opt,name=lock,proto3,enum=cacheservice.v1.LockKind" json:"lock,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -862,6 +917,13 @@ func (x *SetRequest) GetAttempt() *Attempt {
 		return x.Attempt
 	}
 	return nil
+}
+
+func (x *SetRequest) GetLock() LockKind {
+	if x != nil {
+		return x.Lock
+	}
+	return LockKind_LOCK_KIND_UNSPECIFIED
 }
 
 type isSetRequest_Condition interface {
@@ -3395,7 +3457,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"ageSeconds\x12\x1b\n" +
 	"\tserved_by\x18\x06 \x01(\tR\bservedBy\x12\x12\n" +
 	"\x04hops\x18\a \x01(\rR\x04hops\x12!\n" +
-	"\ffrom_replica\x18\b \x01(\bR\vfromReplica\"\x81\x04\n" +
+	"\ffrom_replica\x18\b \x01(\bR\vfromReplica\"\xb0\x04\n" +
 	"\n" +
 	"SetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -3417,7 +3479,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x16stale_if_error_seconds\x18\f \x01(\x01R\x13staleIfErrorSeconds\x12\x16\n" +
 	"\x06absent\x18\r \x01(\bR\x06absent\x12\x1b\n" +
 	"\texact_ttl\x18\x0e \x01(\bR\bexactTtl\x122\n" +
-	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattemptB\v\n" +
+	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12-\n" +
+	"\x04lock\x18\x10 \x01(\x0e2\x19.cacheservice.v1.LockKindR\x04lockB\v\n" +
 	"\tcondition\"\xb4\x01\n" +
 	"\vSetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.SetOutcomeR\aoutcome\x12\x18\n" +
@@ -3595,7 +3658,11 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x0fGET_OUTCOME_HIT\x10\x01\x12\x14\n" +
 	"\x10GET_OUTCOME_MISS\x10\x02\x12\x15\n" +
 	"\x11GET_OUTCOME_STALE\x10\x03\x12\x16\n" +
-	"\x12GET_OUTCOME_ABSENT\x10\x04*]\n" +
+	"\x12GET_OUTCOME_ABSENT\x10\x04*Y\n" +
+	"\bLockKind\x12\x19\n" +
+	"\x15LOCK_KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13LOCK_KIND_EXCLUSIVE\x10\x01\x12\x19\n" +
+	"\x15LOCK_KIND_BEST_EFFORT\x10\x02*]\n" +
 	"\n" +
 	"SetOutcome\x12\x1b\n" +
 	"\x17SET_OUTCOME_UNSPECIFIED\x10\x00\x12\x16\n" +
@@ -3656,123 +3723,125 @@ func file_cacheservice_v1_cache_proto_rawDescGZIP() []byte {
 	return file_cacheservice_v1_cache_proto_rawDescData
 }
 
-var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
+var file_cacheservice_v1_cache_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
 var file_cacheservice_v1_cache_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_cacheservice_v1_cache_proto_goTypes = []any{
 	(ReadPreference)(0),              // 0: cacheservice.v1.ReadPreference
 	(GetOutcome)(0),                  // 1: cacheservice.v1.GetOutcome
-	(SetOutcome)(0),                  // 2: cacheservice.v1.SetOutcome
-	(NotStoredReason)(0),             // 3: cacheservice.v1.NotStoredReason
-	(DeleteOutcome)(0),               // 4: cacheservice.v1.DeleteOutcome
-	(TouchOutcome)(0),                // 5: cacheservice.v1.TouchOutcome
-	(ErrorKind)(0),                   // 6: cacheservice.v1.ErrorKind
-	(ReleaseLeaseOutcome)(0),         // 7: cacheservice.v1.ReleaseLeaseOutcome
-	(*GetRequest)(nil),               // 8: cacheservice.v1.GetRequest
-	(*GetResponse)(nil),              // 9: cacheservice.v1.GetResponse
-	(*SetRequest)(nil),               // 10: cacheservice.v1.SetRequest
-	(*SetResponse)(nil),              // 11: cacheservice.v1.SetResponse
-	(*DeleteRequest)(nil),            // 12: cacheservice.v1.DeleteRequest
-	(*DeleteResponse)(nil),           // 13: cacheservice.v1.DeleteResponse
-	(*TouchRequest)(nil),             // 14: cacheservice.v1.TouchRequest
-	(*TouchResponse)(nil),            // 15: cacheservice.v1.TouchResponse
-	(*GetOrLeaseRequest)(nil),        // 16: cacheservice.v1.GetOrLeaseRequest
-	(*GetOrLeaseResponse)(nil),       // 17: cacheservice.v1.GetOrLeaseResponse
-	(*ReleaseLeaseRequest)(nil),      // 18: cacheservice.v1.ReleaseLeaseRequest
-	(*ReleaseLeaseResponse)(nil),     // 19: cacheservice.v1.ReleaseLeaseResponse
-	(*IncrementRequest)(nil),         // 20: cacheservice.v1.IncrementRequest
-	(*IncrementResponse)(nil),        // 21: cacheservice.v1.IncrementResponse
-	(*RateLimitRequest)(nil),         // 22: cacheservice.v1.RateLimitRequest
-	(*RateLimitResponse)(nil),        // 23: cacheservice.v1.RateLimitResponse
-	(*BatchGetRequest)(nil),          // 24: cacheservice.v1.BatchGetRequest
-	(*BatchGetResponse)(nil),         // 25: cacheservice.v1.BatchGetResponse
-	(*GetResult)(nil),                // 26: cacheservice.v1.GetResult
-	(*BatchSetRequest)(nil),          // 27: cacheservice.v1.BatchSetRequest
-	(*BatchSetResponse)(nil),         // 28: cacheservice.v1.BatchSetResponse
-	(*SetResult)(nil),                // 29: cacheservice.v1.SetResult
-	(*BatchDeleteRequest)(nil),       // 30: cacheservice.v1.BatchDeleteRequest
-	(*BatchDeleteResponse)(nil),      // 31: cacheservice.v1.BatchDeleteResponse
-	(*DeleteResult)(nil),             // 32: cacheservice.v1.DeleteResult
-	(*InvalidateTagRequest)(nil),     // 33: cacheservice.v1.InvalidateTagRequest
-	(*InvalidateTagResponse)(nil),    // 34: cacheservice.v1.InvalidateTagResponse
-	(*InvalidatePrefixRequest)(nil),  // 35: cacheservice.v1.InvalidatePrefixRequest
-	(*InvalidatePrefixResponse)(nil), // 36: cacheservice.v1.InvalidatePrefixResponse
-	(*ScanRequest)(nil),              // 37: cacheservice.v1.ScanRequest
-	(*ScanResponse)(nil),             // 38: cacheservice.v1.ScanResponse
-	(*EntryInfo)(nil),                // 39: cacheservice.v1.EntryInfo
-	(*WatchRequest)(nil),             // 40: cacheservice.v1.WatchRequest
-	(*WatchResponse)(nil),            // 41: cacheservice.v1.WatchResponse
-	(*Invalidation)(nil),             // 42: cacheservice.v1.Invalidation
-	(*Heartbeat)(nil),                // 43: cacheservice.v1.Heartbeat
-	(*Gap)(nil),                      // 44: cacheservice.v1.Gap
-	(*Attempt)(nil),                  // 45: cacheservice.v1.Attempt
-	(*status.Status)(nil),            // 46: google.rpc.Status
+	(LockKind)(0),                    // 2: cacheservice.v1.LockKind
+	(SetOutcome)(0),                  // 3: cacheservice.v1.SetOutcome
+	(NotStoredReason)(0),             // 4: cacheservice.v1.NotStoredReason
+	(DeleteOutcome)(0),               // 5: cacheservice.v1.DeleteOutcome
+	(TouchOutcome)(0),                // 6: cacheservice.v1.TouchOutcome
+	(ErrorKind)(0),                   // 7: cacheservice.v1.ErrorKind
+	(ReleaseLeaseOutcome)(0),         // 8: cacheservice.v1.ReleaseLeaseOutcome
+	(*GetRequest)(nil),               // 9: cacheservice.v1.GetRequest
+	(*GetResponse)(nil),              // 10: cacheservice.v1.GetResponse
+	(*SetRequest)(nil),               // 11: cacheservice.v1.SetRequest
+	(*SetResponse)(nil),              // 12: cacheservice.v1.SetResponse
+	(*DeleteRequest)(nil),            // 13: cacheservice.v1.DeleteRequest
+	(*DeleteResponse)(nil),           // 14: cacheservice.v1.DeleteResponse
+	(*TouchRequest)(nil),             // 15: cacheservice.v1.TouchRequest
+	(*TouchResponse)(nil),            // 16: cacheservice.v1.TouchResponse
+	(*GetOrLeaseRequest)(nil),        // 17: cacheservice.v1.GetOrLeaseRequest
+	(*GetOrLeaseResponse)(nil),       // 18: cacheservice.v1.GetOrLeaseResponse
+	(*ReleaseLeaseRequest)(nil),      // 19: cacheservice.v1.ReleaseLeaseRequest
+	(*ReleaseLeaseResponse)(nil),     // 20: cacheservice.v1.ReleaseLeaseResponse
+	(*IncrementRequest)(nil),         // 21: cacheservice.v1.IncrementRequest
+	(*IncrementResponse)(nil),        // 22: cacheservice.v1.IncrementResponse
+	(*RateLimitRequest)(nil),         // 23: cacheservice.v1.RateLimitRequest
+	(*RateLimitResponse)(nil),        // 24: cacheservice.v1.RateLimitResponse
+	(*BatchGetRequest)(nil),          // 25: cacheservice.v1.BatchGetRequest
+	(*BatchGetResponse)(nil),         // 26: cacheservice.v1.BatchGetResponse
+	(*GetResult)(nil),                // 27: cacheservice.v1.GetResult
+	(*BatchSetRequest)(nil),          // 28: cacheservice.v1.BatchSetRequest
+	(*BatchSetResponse)(nil),         // 29: cacheservice.v1.BatchSetResponse
+	(*SetResult)(nil),                // 30: cacheservice.v1.SetResult
+	(*BatchDeleteRequest)(nil),       // 31: cacheservice.v1.BatchDeleteRequest
+	(*BatchDeleteResponse)(nil),      // 32: cacheservice.v1.BatchDeleteResponse
+	(*DeleteResult)(nil),             // 33: cacheservice.v1.DeleteResult
+	(*InvalidateTagRequest)(nil),     // 34: cacheservice.v1.InvalidateTagRequest
+	(*InvalidateTagResponse)(nil),    // 35: cacheservice.v1.InvalidateTagResponse
+	(*InvalidatePrefixRequest)(nil),  // 36: cacheservice.v1.InvalidatePrefixRequest
+	(*InvalidatePrefixResponse)(nil), // 37: cacheservice.v1.InvalidatePrefixResponse
+	(*ScanRequest)(nil),              // 38: cacheservice.v1.ScanRequest
+	(*ScanResponse)(nil),             // 39: cacheservice.v1.ScanResponse
+	(*EntryInfo)(nil),                // 40: cacheservice.v1.EntryInfo
+	(*WatchRequest)(nil),             // 41: cacheservice.v1.WatchRequest
+	(*WatchResponse)(nil),            // 42: cacheservice.v1.WatchResponse
+	(*Invalidation)(nil),             // 43: cacheservice.v1.Invalidation
+	(*Heartbeat)(nil),                // 44: cacheservice.v1.Heartbeat
+	(*Gap)(nil),                      // 45: cacheservice.v1.Gap
+	(*Attempt)(nil),                  // 46: cacheservice.v1.Attempt
+	(*status.Status)(nil),            // 47: google.rpc.Status
 }
 var file_cacheservice_v1_cache_proto_depIdxs = []int32{
 	0,  // 0: cacheservice.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
 	1,  // 1: cacheservice.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	45, // 2: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,  // 3: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
-	3,  // 4: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
-	45, // 5: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	4,  // 6: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
-	45, // 7: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
-	5,  // 8: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
-	1,  // 9: cacheservice.v1.GetOrLeaseResponse.outcome:type_name -> cacheservice.v1.GetOutcome
-	6,  // 10: cacheservice.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
-	7,  // 11: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	9,  // 12: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
-	45, // 13: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
-	45, // 14: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
-	0,  // 15: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	26, // 16: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
-	9,  // 17: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
-	46, // 18: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
-	10, // 19: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
-	29, // 20: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
-	11, // 21: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
-	46, // 22: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
-	32, // 23: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
-	13, // 24: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
-	46, // 25: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
-	39, // 26: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
-	42, // 27: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	43, // 28: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	44, // 29: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	8,  // 30: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
-	10, // 31: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
-	12, // 32: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
-	14, // 33: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
-	16, // 34: cacheservice.v1.CacheService.GetOrLease:input_type -> cacheservice.v1.GetOrLeaseRequest
-	18, // 35: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
-	20, // 36: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
-	22, // 37: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
-	24, // 38: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
-	27, // 39: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
-	30, // 40: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
-	33, // 41: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
-	35, // 42: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
-	37, // 43: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
-	40, // 44: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
-	9,  // 45: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
-	11, // 46: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
-	13, // 47: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	15, // 48: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
-	17, // 49: cacheservice.v1.CacheService.GetOrLease:output_type -> cacheservice.v1.GetOrLeaseResponse
-	19, // 50: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
-	21, // 51: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
-	23, // 52: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
-	25, // 53: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
-	28, // 54: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
-	31, // 55: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
-	34, // 56: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
-	36, // 57: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
-	38, // 58: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
-	41, // 59: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
-	45, // [45:60] is the sub-list for method output_type
-	30, // [30:45] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	46, // 2: cacheservice.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,  // 3: cacheservice.v1.SetRequest.lock:type_name -> cacheservice.v1.LockKind
+	3,  // 4: cacheservice.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	4,  // 5: cacheservice.v1.SetResponse.reason:type_name -> cacheservice.v1.NotStoredReason
+	46, // 6: cacheservice.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	5,  // 7: cacheservice.v1.DeleteResponse.outcome:type_name -> cacheservice.v1.DeleteOutcome
+	46, // 8: cacheservice.v1.TouchRequest.attempt:type_name -> cacheservice.v1.Attempt
+	6,  // 9: cacheservice.v1.TouchResponse.outcome:type_name -> cacheservice.v1.TouchOutcome
+	1,  // 10: cacheservice.v1.GetOrLeaseResponse.outcome:type_name -> cacheservice.v1.GetOutcome
+	7,  // 11: cacheservice.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
+	8,  // 12: cacheservice.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	10, // 13: cacheservice.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.v1.GetResponse
+	46, // 14: cacheservice.v1.IncrementRequest.attempt:type_name -> cacheservice.v1.Attempt
+	46, // 15: cacheservice.v1.RateLimitRequest.attempt:type_name -> cacheservice.v1.Attempt
+	0,  // 16: cacheservice.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	27, // 17: cacheservice.v1.BatchGetResponse.results:type_name -> cacheservice.v1.GetResult
+	10, // 18: cacheservice.v1.GetResult.response:type_name -> cacheservice.v1.GetResponse
+	47, // 19: cacheservice.v1.GetResult.error:type_name -> google.rpc.Status
+	11, // 20: cacheservice.v1.BatchSetRequest.requests:type_name -> cacheservice.v1.SetRequest
+	30, // 21: cacheservice.v1.BatchSetResponse.results:type_name -> cacheservice.v1.SetResult
+	12, // 22: cacheservice.v1.SetResult.response:type_name -> cacheservice.v1.SetResponse
+	47, // 23: cacheservice.v1.SetResult.error:type_name -> google.rpc.Status
+	33, // 24: cacheservice.v1.BatchDeleteResponse.results:type_name -> cacheservice.v1.DeleteResult
+	14, // 25: cacheservice.v1.DeleteResult.response:type_name -> cacheservice.v1.DeleteResponse
+	47, // 26: cacheservice.v1.DeleteResult.error:type_name -> google.rpc.Status
+	40, // 27: cacheservice.v1.ScanResponse.entries:type_name -> cacheservice.v1.EntryInfo
+	43, // 28: cacheservice.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	44, // 29: cacheservice.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	45, // 30: cacheservice.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	9,  // 31: cacheservice.v1.CacheService.Get:input_type -> cacheservice.v1.GetRequest
+	11, // 32: cacheservice.v1.CacheService.Set:input_type -> cacheservice.v1.SetRequest
+	13, // 33: cacheservice.v1.CacheService.Delete:input_type -> cacheservice.v1.DeleteRequest
+	15, // 34: cacheservice.v1.CacheService.Touch:input_type -> cacheservice.v1.TouchRequest
+	17, // 35: cacheservice.v1.CacheService.GetOrLease:input_type -> cacheservice.v1.GetOrLeaseRequest
+	19, // 36: cacheservice.v1.CacheService.ReleaseLease:input_type -> cacheservice.v1.ReleaseLeaseRequest
+	21, // 37: cacheservice.v1.CacheService.Increment:input_type -> cacheservice.v1.IncrementRequest
+	23, // 38: cacheservice.v1.CacheService.RateLimit:input_type -> cacheservice.v1.RateLimitRequest
+	25, // 39: cacheservice.v1.CacheService.BatchGet:input_type -> cacheservice.v1.BatchGetRequest
+	28, // 40: cacheservice.v1.CacheService.BatchSet:input_type -> cacheservice.v1.BatchSetRequest
+	31, // 41: cacheservice.v1.CacheService.BatchDelete:input_type -> cacheservice.v1.BatchDeleteRequest
+	34, // 42: cacheservice.v1.CacheService.InvalidateTag:input_type -> cacheservice.v1.InvalidateTagRequest
+	36, // 43: cacheservice.v1.CacheService.InvalidatePrefix:input_type -> cacheservice.v1.InvalidatePrefixRequest
+	38, // 44: cacheservice.v1.CacheService.Scan:input_type -> cacheservice.v1.ScanRequest
+	41, // 45: cacheservice.v1.CacheService.Watch:input_type -> cacheservice.v1.WatchRequest
+	10, // 46: cacheservice.v1.CacheService.Get:output_type -> cacheservice.v1.GetResponse
+	12, // 47: cacheservice.v1.CacheService.Set:output_type -> cacheservice.v1.SetResponse
+	14, // 48: cacheservice.v1.CacheService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	16, // 49: cacheservice.v1.CacheService.Touch:output_type -> cacheservice.v1.TouchResponse
+	18, // 50: cacheservice.v1.CacheService.GetOrLease:output_type -> cacheservice.v1.GetOrLeaseResponse
+	20, // 51: cacheservice.v1.CacheService.ReleaseLease:output_type -> cacheservice.v1.ReleaseLeaseResponse
+	22, // 52: cacheservice.v1.CacheService.Increment:output_type -> cacheservice.v1.IncrementResponse
+	24, // 53: cacheservice.v1.CacheService.RateLimit:output_type -> cacheservice.v1.RateLimitResponse
+	26, // 54: cacheservice.v1.CacheService.BatchGet:output_type -> cacheservice.v1.BatchGetResponse
+	29, // 55: cacheservice.v1.CacheService.BatchSet:output_type -> cacheservice.v1.BatchSetResponse
+	32, // 56: cacheservice.v1.CacheService.BatchDelete:output_type -> cacheservice.v1.BatchDeleteResponse
+	35, // 57: cacheservice.v1.CacheService.InvalidateTag:output_type -> cacheservice.v1.InvalidateTagResponse
+	37, // 58: cacheservice.v1.CacheService.InvalidatePrefix:output_type -> cacheservice.v1.InvalidatePrefixResponse
+	39, // 59: cacheservice.v1.CacheService.Scan:output_type -> cacheservice.v1.ScanResponse
+	42, // 60: cacheservice.v1.CacheService.Watch:output_type -> cacheservice.v1.WatchResponse
+	46, // [46:61] is the sub-list for method output_type
+	31, // [31:46] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cache_proto_init() }
@@ -3816,7 +3885,7 @@ func file_cacheservice_v1_cache_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_cache_proto_rawDesc), len(file_cacheservice_v1_cache_proto_rawDesc)),
-			NumEnums:      8,
+			NumEnums:      9,
 			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,

@@ -133,6 +133,7 @@ export class Claim implements Lock {
         value: this.#holder,
         ttlSeconds: ttlMs / 1000,
         exactTtl: true,
+        lock: pb.LockKind.EXCLUSIVE,
         ...condition,
       });
       const validUntil = performance.now() + ttlMs * (1 - MAX_DRIFT);

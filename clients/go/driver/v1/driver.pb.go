@@ -890,6 +890,7 @@ type SetRequest struct {
 	Absent              bool                   `protobuf:"varint,13,opt,name=absent,proto3" json:"absent,omitempty"`
 	ExactTtl            bool                   `protobuf:"varint,14,opt,name=exact_ttl,json=exactTtl,proto3" json:"exact_ttl,omitempty"`
 	Attempt             *v1.Attempt            `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Lock                v1.LockKind            `protobuf:"varint,16,opt,name=lock,proto3,enum=cacheservice.v1.LockKind" json:"lock,omitempty"`
 	// True: `value` is a collection in the form in which Scan lists its value, to copy it to another cluster.
 	// Anything else in `value` is INVALID_ARGUMENT.
 	Collection bool `protobuf:"varint,100,opt,name=collection,proto3" json:"collection,omitempty"`
@@ -1045,6 +1046,13 @@ func (x *SetRequest) GetAttempt() *v1.Attempt {
 		return x.Attempt
 	}
 	return nil
+}
+
+func (x *SetRequest) GetLock() v1.LockKind {
+	if x != nil {
+		return x.Lock
+	}
+	return v1.LockKind(0)
 }
 
 func (x *SetRequest) GetCollection() bool {
@@ -7188,7 +7196,7 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\n" +
 	"held_bytes\x18k \x01(\rR\theldBytes\x12\x1d\n" +
 	"\n" +
-	"refresh_ms\x18l \x01(\x04R\trefreshMs\"\xd9\x04\n" +
+	"refresh_ms\x18l \x01(\x04R\trefreshMs\"\x88\x05\n" +
 	"\n" +
 	"SetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -7210,7 +7218,8 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x16stale_if_error_seconds\x18\f \x01(\x01R\x13staleIfErrorSeconds\x12\x16\n" +
 	"\x06absent\x18\r \x01(\bR\x06absent\x12\x1b\n" +
 	"\texact_ttl\x18\x0e \x01(\bR\bexactTtl\x122\n" +
-	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12\x1e\n" +
+	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12-\n" +
+	"\x04lock\x18\x10 \x01(\x0e2\x19.cacheservice.v1.LockKindR\x04lock\x12\x1e\n" +
 	"\n" +
 	"collection\x18d \x01(\bR\n" +
 	"collection\x126\n" +
@@ -7881,48 +7890,49 @@ var file_cacheservice_driver_v1_driver_proto_goTypes = []any{
 	(v1.ReadPreference)(0),                // 75: cacheservice.v1.ReadPreference
 	(v1.GetOutcome)(0),                    // 76: cacheservice.v1.GetOutcome
 	(*v1.Attempt)(nil),                    // 77: cacheservice.v1.Attempt
-	(v1.SetOutcome)(0),                    // 78: cacheservice.v1.SetOutcome
-	(v1.ReleaseLeaseOutcome)(0),           // 79: cacheservice.v1.ReleaseLeaseOutcome
-	(*status.Status)(nil),                 // 80: google.rpc.Status
-	(*v1.TouchRequest)(nil),               // 81: cacheservice.v1.TouchRequest
-	(*v1.IncrementRequest)(nil),           // 82: cacheservice.v1.IncrementRequest
-	(*v1.RateLimitRequest)(nil),           // 83: cacheservice.v1.RateLimitRequest
-	(v1.DeleteOutcome)(0),                 // 84: cacheservice.v1.DeleteOutcome
-	(*v1.DeleteResponse)(nil),             // 85: cacheservice.v1.DeleteResponse
-	(*v1.TouchResponse)(nil),              // 86: cacheservice.v1.TouchResponse
-	(*v1.IncrementResponse)(nil),          // 87: cacheservice.v1.IncrementResponse
-	(*v1.RateLimitResponse)(nil),          // 88: cacheservice.v1.RateLimitResponse
-	(*v1.Invalidation)(nil),               // 89: cacheservice.v1.Invalidation
-	(*v1.Heartbeat)(nil),                  // 90: cacheservice.v1.Heartbeat
-	(*v1.Gap)(nil),                        // 91: cacheservice.v1.Gap
-	(*v1.RankRange)(nil),                  // 92: cacheservice.v1.RankRange
-	(*v1.ScoreRange)(nil),                 // 93: cacheservice.v1.ScoreRange
-	(*v1.MemberError)(nil),                // 94: cacheservice.v1.MemberError
-	(*v1.MemberScore)(nil),                // 95: cacheservice.v1.MemberScore
-	(*v1.HashField)(nil),                  // 96: cacheservice.v1.HashField
-	(*v1.CollectionOptions)(nil),          // 97: cacheservice.v1.CollectionOptions
-	(*v1.CollectionState)(nil),            // 98: cacheservice.v1.CollectionState
-	(*v1.SortedSetAddRequest)(nil),        // 99: cacheservice.v1.SortedSetAddRequest
-	(*v1.SortedSetIncrementRequest)(nil),  // 100: cacheservice.v1.SortedSetIncrementRequest
-	(*v1.SortedSetRemoveRequest)(nil),     // 101: cacheservice.v1.SortedSetRemoveRequest
-	(*v1.HashSetRequest)(nil),             // 102: cacheservice.v1.HashSetRequest
-	(*v1.HashRemoveRequest)(nil),          // 103: cacheservice.v1.HashRemoveRequest
-	(*v1.HashIncrementRequest)(nil),       // 104: cacheservice.v1.HashIncrementRequest
-	(*v1.ListPushRequest)(nil),            // 105: cacheservice.v1.ListPushRequest
-	(*v1.SetAddRequest)(nil),              // 106: cacheservice.v1.SetAddRequest
-	(*v1.SetRemoveRequest)(nil),           // 107: cacheservice.v1.SetRemoveRequest
-	(*v1.SetCombineRequest)(nil),          // 108: cacheservice.v1.SetCombineRequest
-	(*v1.SortedSetAddResponse)(nil),       // 109: cacheservice.v1.SortedSetAddResponse
-	(*v1.SortedSetIncrementResponse)(nil), // 110: cacheservice.v1.SortedSetIncrementResponse
-	(*v1.SortedSetRemoveResponse)(nil),    // 111: cacheservice.v1.SortedSetRemoveResponse
-	(*v1.HashSetResponse)(nil),            // 112: cacheservice.v1.HashSetResponse
-	(*v1.HashRemoveResponse)(nil),         // 113: cacheservice.v1.HashRemoveResponse
-	(*v1.HashIncrementResponse)(nil),      // 114: cacheservice.v1.HashIncrementResponse
-	(*v1.ListPushResponse)(nil),           // 115: cacheservice.v1.ListPushResponse
-	(*v1.SetAddResponse)(nil),             // 116: cacheservice.v1.SetAddResponse
-	(*v1.SetRemoveResponse)(nil),          // 117: cacheservice.v1.SetRemoveResponse
-	(*v1.SetCombineResponse)(nil),         // 118: cacheservice.v1.SetCombineResponse
-	(*v1.ScanRequest)(nil),                // 119: cacheservice.v1.ScanRequest
+	(v1.LockKind)(0),                      // 78: cacheservice.v1.LockKind
+	(v1.SetOutcome)(0),                    // 79: cacheservice.v1.SetOutcome
+	(v1.ReleaseLeaseOutcome)(0),           // 80: cacheservice.v1.ReleaseLeaseOutcome
+	(*status.Status)(nil),                 // 81: google.rpc.Status
+	(*v1.TouchRequest)(nil),               // 82: cacheservice.v1.TouchRequest
+	(*v1.IncrementRequest)(nil),           // 83: cacheservice.v1.IncrementRequest
+	(*v1.RateLimitRequest)(nil),           // 84: cacheservice.v1.RateLimitRequest
+	(v1.DeleteOutcome)(0),                 // 85: cacheservice.v1.DeleteOutcome
+	(*v1.DeleteResponse)(nil),             // 86: cacheservice.v1.DeleteResponse
+	(*v1.TouchResponse)(nil),              // 87: cacheservice.v1.TouchResponse
+	(*v1.IncrementResponse)(nil),          // 88: cacheservice.v1.IncrementResponse
+	(*v1.RateLimitResponse)(nil),          // 89: cacheservice.v1.RateLimitResponse
+	(*v1.Invalidation)(nil),               // 90: cacheservice.v1.Invalidation
+	(*v1.Heartbeat)(nil),                  // 91: cacheservice.v1.Heartbeat
+	(*v1.Gap)(nil),                        // 92: cacheservice.v1.Gap
+	(*v1.RankRange)(nil),                  // 93: cacheservice.v1.RankRange
+	(*v1.ScoreRange)(nil),                 // 94: cacheservice.v1.ScoreRange
+	(*v1.MemberError)(nil),                // 95: cacheservice.v1.MemberError
+	(*v1.MemberScore)(nil),                // 96: cacheservice.v1.MemberScore
+	(*v1.HashField)(nil),                  // 97: cacheservice.v1.HashField
+	(*v1.CollectionOptions)(nil),          // 98: cacheservice.v1.CollectionOptions
+	(*v1.CollectionState)(nil),            // 99: cacheservice.v1.CollectionState
+	(*v1.SortedSetAddRequest)(nil),        // 100: cacheservice.v1.SortedSetAddRequest
+	(*v1.SortedSetIncrementRequest)(nil),  // 101: cacheservice.v1.SortedSetIncrementRequest
+	(*v1.SortedSetRemoveRequest)(nil),     // 102: cacheservice.v1.SortedSetRemoveRequest
+	(*v1.HashSetRequest)(nil),             // 103: cacheservice.v1.HashSetRequest
+	(*v1.HashRemoveRequest)(nil),          // 104: cacheservice.v1.HashRemoveRequest
+	(*v1.HashIncrementRequest)(nil),       // 105: cacheservice.v1.HashIncrementRequest
+	(*v1.ListPushRequest)(nil),            // 106: cacheservice.v1.ListPushRequest
+	(*v1.SetAddRequest)(nil),              // 107: cacheservice.v1.SetAddRequest
+	(*v1.SetRemoveRequest)(nil),           // 108: cacheservice.v1.SetRemoveRequest
+	(*v1.SetCombineRequest)(nil),          // 109: cacheservice.v1.SetCombineRequest
+	(*v1.SortedSetAddResponse)(nil),       // 110: cacheservice.v1.SortedSetAddResponse
+	(*v1.SortedSetIncrementResponse)(nil), // 111: cacheservice.v1.SortedSetIncrementResponse
+	(*v1.SortedSetRemoveResponse)(nil),    // 112: cacheservice.v1.SortedSetRemoveResponse
+	(*v1.HashSetResponse)(nil),            // 113: cacheservice.v1.HashSetResponse
+	(*v1.HashRemoveResponse)(nil),         // 114: cacheservice.v1.HashRemoveResponse
+	(*v1.HashIncrementResponse)(nil),      // 115: cacheservice.v1.HashIncrementResponse
+	(*v1.ListPushResponse)(nil),           // 116: cacheservice.v1.ListPushResponse
+	(*v1.SetAddResponse)(nil),             // 117: cacheservice.v1.SetAddResponse
+	(*v1.SetRemoveResponse)(nil),          // 118: cacheservice.v1.SetRemoveResponse
+	(*v1.SetCombineResponse)(nil),         // 119: cacheservice.v1.SetCombineResponse
+	(*v1.ScanRequest)(nil),                // 120: cacheservice.v1.ScanRequest
 }
 var file_cacheservice_driver_v1_driver_proto_depIdxs = []int32{
 	74,  // 0: cacheservice.driver.v1.LoadFailure.error_kind:type_name -> cacheservice.v1.ErrorKind
@@ -7932,172 +7942,173 @@ var file_cacheservice_driver_v1_driver_proto_depIdxs = []int32{
 	0,   // 4: cacheservice.driver.v1.GetResponse.awaited_load:type_name -> cacheservice.driver.v1.AwaitedLoad
 	5,   // 5: cacheservice.driver.v1.GetResponse.load_failure:type_name -> cacheservice.driver.v1.LoadFailure
 	77,  // 6: cacheservice.driver.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	9,   // 7: cacheservice.driver.v1.SetRequest.upload:type_name -> cacheservice.driver.v1.Upload
-	78,  // 8: cacheservice.driver.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
-	1,   // 9: cacheservice.driver.v1.SetResponse.reason:type_name -> cacheservice.driver.v1.NotStoredReason
-	74,  // 10: cacheservice.driver.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
-	12,  // 11: cacheservice.driver.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.driver.v1.Verification
-	79,  // 12: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	7,   // 13: cacheservice.driver.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.driver.v1.GetResponse
-	14,  // 14: cacheservice.driver.v1.RenewLeasesRequest.leases:type_name -> cacheservice.driver.v1.HeldLease
-	77,  // 15: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,   // 16: cacheservice.driver.v1.DeleteRequest.cause:type_name -> cacheservice.driver.v1.DeleteCause
-	75,  // 17: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 18: cacheservice.driver.v1.BatchGetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	7,   // 19: cacheservice.driver.v1.GetResult.response:type_name -> cacheservice.driver.v1.GetResponse
-	80,  // 20: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
-	19,  // 21: cacheservice.driver.v1.BatchGetResponse.results:type_name -> cacheservice.driver.v1.GetResult
-	8,   // 22: cacheservice.driver.v1.BatchSetRequest.requests:type_name -> cacheservice.driver.v1.SetRequest
-	10,  // 23: cacheservice.driver.v1.SetResult.response:type_name -> cacheservice.driver.v1.SetResponse
-	80,  // 24: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
-	22,  // 25: cacheservice.driver.v1.BatchSetResponse.results:type_name -> cacheservice.driver.v1.SetResult
-	75,  // 26: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 27: cacheservice.driver.v1.GetColumns.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	6,   // 28: cacheservice.driver.v1.KeyOperation.get:type_name -> cacheservice.driver.v1.GetRequest
-	8,   // 29: cacheservice.driver.v1.KeyOperation.set:type_name -> cacheservice.driver.v1.SetRequest
-	17,  // 30: cacheservice.driver.v1.KeyOperation.delete:type_name -> cacheservice.driver.v1.DeleteRequest
-	81,  // 31: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	82,  // 32: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	11,  // 33: cacheservice.driver.v1.KeyOperation.release:type_name -> cacheservice.driver.v1.ReleaseLeaseRequest
-	14,  // 34: cacheservice.driver.v1.KeyOperation.renew:type_name -> cacheservice.driver.v1.HeldLease
-	70,  // 35: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
-	83,  // 36: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	53,  // 37: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
-	27,  // 38: cacheservice.driver.v1.KeyOperations.operations:type_name -> cacheservice.driver.v1.KeyOperation
-	3,   // 39: cacheservice.driver.v1.FlatRequest.kind:type_name -> cacheservice.driver.v1.FlatKind
-	24,  // 40: cacheservice.driver.v1.ExchangeRequest.get:type_name -> cacheservice.driver.v1.GetColumns
-	25,  // 41: cacheservice.driver.v1.ExchangeRequest.set:type_name -> cacheservice.driver.v1.SetColumns
-	26,  // 42: cacheservice.driver.v1.ExchangeRequest.delete:type_name -> cacheservice.driver.v1.DeleteColumns
-	28,  // 43: cacheservice.driver.v1.ExchangeRequest.operations:type_name -> cacheservice.driver.v1.KeyOperations
-	29,  // 44: cacheservice.driver.v1.ExchangeRequest.flat:type_name -> cacheservice.driver.v1.FlatRequest
-	42,  // 45: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
-	31,  // 46: cacheservice.driver.v1.ExchangeRequest.more:type_name -> cacheservice.driver.v1.ExchangeRequest
-	77,  // 47: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	76,  // 48: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	33,  // 49: cacheservice.driver.v1.GetResultColumns.leases:type_name -> cacheservice.driver.v1.LeaseAt
-	35,  // 50: cacheservice.driver.v1.GetResultColumns.load_failures:type_name -> cacheservice.driver.v1.LoadFailureAt
-	34,  // 51: cacheservice.driver.v1.GetResultColumns.tickets:type_name -> cacheservice.driver.v1.TicketAt
-	5,   // 52: cacheservice.driver.v1.LoadFailureAt.failure:type_name -> cacheservice.driver.v1.LoadFailure
-	84,  // 53: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	7,   // 54: cacheservice.driver.v1.KeyResult.get:type_name -> cacheservice.driver.v1.GetResponse
-	10,  // 55: cacheservice.driver.v1.KeyResult.set:type_name -> cacheservice.driver.v1.SetResponse
-	85,  // 56: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	86,  // 57: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	87,  // 58: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	13,  // 59: cacheservice.driver.v1.KeyResult.release:type_name -> cacheservice.driver.v1.ReleaseLeaseResponse
-	71,  // 60: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
-	88,  // 61: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	54,  // 62: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
-	38,  // 63: cacheservice.driver.v1.KeyResults.results:type_name -> cacheservice.driver.v1.KeyResult
-	80,  // 64: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
-	32,  // 65: cacheservice.driver.v1.ExchangeResponse.get:type_name -> cacheservice.driver.v1.GetResultColumns
-	36,  // 66: cacheservice.driver.v1.ExchangeResponse.set:type_name -> cacheservice.driver.v1.SetResultColumns
-	37,  // 67: cacheservice.driver.v1.ExchangeResponse.delete:type_name -> cacheservice.driver.v1.DeleteResultColumns
-	39,  // 68: cacheservice.driver.v1.ExchangeResponse.operations:type_name -> cacheservice.driver.v1.KeyResults
-	30,  // 69: cacheservice.driver.v1.ExchangeResponse.flat:type_name -> cacheservice.driver.v1.FlatResponse
-	43,  // 70: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
-	40,  // 71: cacheservice.driver.v1.ExchangeResponse.errors:type_name -> cacheservice.driver.v1.ExchangeError
-	80,  // 72: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	44,  // 73: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
-	72,  // 74: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
-	89,  // 75: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	90,  // 76: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	91,  // 77: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	73,  // 78: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
-	49,  // 79: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
-	47,  // 80: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
-	51,  // 81: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
-	49,  // 82: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
-	92,  // 83: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
-	93,  // 84: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
-	94,  // 85: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
-	55,  // 86: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	95,  // 87: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
-	55,  // 88: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	96,  // 89: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
-	55,  // 90: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	97,  // 91: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
-	98,  // 92: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
-	55,  // 93: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	55,  // 94: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	55,  // 95: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	99,  // 96: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
-	100, // 97: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
-	101, // 98: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
-	56,  // 99: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
-	58,  // 100: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
-	102, // 101: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
-	60,  // 102: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
-	103, // 103: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
-	104, // 104: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
-	105, // 105: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
-	62,  // 106: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
-	64,  // 107: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
-	106, // 108: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
-	107, // 109: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
-	66,  // 110: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
-	68,  // 111: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
-	108, // 112: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
-	109, // 113: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
-	110, // 114: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
-	111, // 115: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
-	57,  // 116: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
-	59,  // 117: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
-	112, // 118: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
-	61,  // 119: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
-	113, // 120: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
-	114, // 121: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
-	115, // 122: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
-	63,  // 123: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
-	65,  // 124: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
-	116, // 125: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
-	117, // 126: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
-	67,  // 127: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
-	69,  // 128: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
-	118, // 129: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
-	31,  // 130: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
-	15,  // 131: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
-	53,  // 132: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
-	50,  // 133: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
-	6,   // 134: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
-	8,   // 135: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
-	17,  // 136: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
-	11,  // 137: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
-	18,  // 138: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
-	21,  // 139: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
-	119, // 140: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
-	45,  // 141: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
-	62,  // 142: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
-	56,  // 143: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
-	58,  // 144: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
-	60,  // 145: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
-	64,  // 146: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
-	66,  // 147: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
-	68,  // 148: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
-	41,  // 149: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
-	16,  // 150: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
-	54,  // 151: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
-	52,  // 152: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
-	7,   // 153: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
-	10,  // 154: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
-	85,  // 155: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	13,  // 156: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
-	20,  // 157: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
-	23,  // 158: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
-	48,  // 159: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
-	46,  // 160: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
-	63,  // 161: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
-	57,  // 162: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
-	59,  // 163: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
-	61,  // 164: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
-	65,  // 165: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
-	67,  // 166: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
-	69,  // 167: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
-	149, // [149:168] is the sub-list for method output_type
-	130, // [130:149] is the sub-list for method input_type
-	130, // [130:130] is the sub-list for extension type_name
-	130, // [130:130] is the sub-list for extension extendee
-	0,   // [0:130] is the sub-list for field type_name
+	78,  // 7: cacheservice.driver.v1.SetRequest.lock:type_name -> cacheservice.v1.LockKind
+	9,   // 8: cacheservice.driver.v1.SetRequest.upload:type_name -> cacheservice.driver.v1.Upload
+	79,  // 9: cacheservice.driver.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	1,   // 10: cacheservice.driver.v1.SetResponse.reason:type_name -> cacheservice.driver.v1.NotStoredReason
+	74,  // 11: cacheservice.driver.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
+	12,  // 12: cacheservice.driver.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.driver.v1.Verification
+	80,  // 13: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	7,   // 14: cacheservice.driver.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.driver.v1.GetResponse
+	14,  // 15: cacheservice.driver.v1.RenewLeasesRequest.leases:type_name -> cacheservice.driver.v1.HeldLease
+	77,  // 16: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	2,   // 17: cacheservice.driver.v1.DeleteRequest.cause:type_name -> cacheservice.driver.v1.DeleteCause
+	75,  // 18: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	4,   // 19: cacheservice.driver.v1.BatchGetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	7,   // 20: cacheservice.driver.v1.GetResult.response:type_name -> cacheservice.driver.v1.GetResponse
+	81,  // 21: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
+	19,  // 22: cacheservice.driver.v1.BatchGetResponse.results:type_name -> cacheservice.driver.v1.GetResult
+	8,   // 23: cacheservice.driver.v1.BatchSetRequest.requests:type_name -> cacheservice.driver.v1.SetRequest
+	10,  // 24: cacheservice.driver.v1.SetResult.response:type_name -> cacheservice.driver.v1.SetResponse
+	81,  // 25: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
+	22,  // 26: cacheservice.driver.v1.BatchSetResponse.results:type_name -> cacheservice.driver.v1.SetResult
+	75,  // 27: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
+	4,   // 28: cacheservice.driver.v1.GetColumns.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	6,   // 29: cacheservice.driver.v1.KeyOperation.get:type_name -> cacheservice.driver.v1.GetRequest
+	8,   // 30: cacheservice.driver.v1.KeyOperation.set:type_name -> cacheservice.driver.v1.SetRequest
+	17,  // 31: cacheservice.driver.v1.KeyOperation.delete:type_name -> cacheservice.driver.v1.DeleteRequest
+	82,  // 32: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	83,  // 33: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	11,  // 34: cacheservice.driver.v1.KeyOperation.release:type_name -> cacheservice.driver.v1.ReleaseLeaseRequest
+	14,  // 35: cacheservice.driver.v1.KeyOperation.renew:type_name -> cacheservice.driver.v1.HeldLease
+	70,  // 36: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
+	84,  // 37: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	53,  // 38: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
+	27,  // 39: cacheservice.driver.v1.KeyOperations.operations:type_name -> cacheservice.driver.v1.KeyOperation
+	3,   // 40: cacheservice.driver.v1.FlatRequest.kind:type_name -> cacheservice.driver.v1.FlatKind
+	24,  // 41: cacheservice.driver.v1.ExchangeRequest.get:type_name -> cacheservice.driver.v1.GetColumns
+	25,  // 42: cacheservice.driver.v1.ExchangeRequest.set:type_name -> cacheservice.driver.v1.SetColumns
+	26,  // 43: cacheservice.driver.v1.ExchangeRequest.delete:type_name -> cacheservice.driver.v1.DeleteColumns
+	28,  // 44: cacheservice.driver.v1.ExchangeRequest.operations:type_name -> cacheservice.driver.v1.KeyOperations
+	29,  // 45: cacheservice.driver.v1.ExchangeRequest.flat:type_name -> cacheservice.driver.v1.FlatRequest
+	42,  // 46: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
+	31,  // 47: cacheservice.driver.v1.ExchangeRequest.more:type_name -> cacheservice.driver.v1.ExchangeRequest
+	77,  // 48: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	76,  // 49: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	33,  // 50: cacheservice.driver.v1.GetResultColumns.leases:type_name -> cacheservice.driver.v1.LeaseAt
+	35,  // 51: cacheservice.driver.v1.GetResultColumns.load_failures:type_name -> cacheservice.driver.v1.LoadFailureAt
+	34,  // 52: cacheservice.driver.v1.GetResultColumns.tickets:type_name -> cacheservice.driver.v1.TicketAt
+	5,   // 53: cacheservice.driver.v1.LoadFailureAt.failure:type_name -> cacheservice.driver.v1.LoadFailure
+	85,  // 54: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	7,   // 55: cacheservice.driver.v1.KeyResult.get:type_name -> cacheservice.driver.v1.GetResponse
+	10,  // 56: cacheservice.driver.v1.KeyResult.set:type_name -> cacheservice.driver.v1.SetResponse
+	86,  // 57: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	87,  // 58: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	88,  // 59: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	13,  // 60: cacheservice.driver.v1.KeyResult.release:type_name -> cacheservice.driver.v1.ReleaseLeaseResponse
+	71,  // 61: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
+	89,  // 62: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	54,  // 63: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
+	38,  // 64: cacheservice.driver.v1.KeyResults.results:type_name -> cacheservice.driver.v1.KeyResult
+	81,  // 65: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
+	32,  // 66: cacheservice.driver.v1.ExchangeResponse.get:type_name -> cacheservice.driver.v1.GetResultColumns
+	36,  // 67: cacheservice.driver.v1.ExchangeResponse.set:type_name -> cacheservice.driver.v1.SetResultColumns
+	37,  // 68: cacheservice.driver.v1.ExchangeResponse.delete:type_name -> cacheservice.driver.v1.DeleteResultColumns
+	39,  // 69: cacheservice.driver.v1.ExchangeResponse.operations:type_name -> cacheservice.driver.v1.KeyResults
+	30,  // 70: cacheservice.driver.v1.ExchangeResponse.flat:type_name -> cacheservice.driver.v1.FlatResponse
+	43,  // 71: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
+	40,  // 72: cacheservice.driver.v1.ExchangeResponse.errors:type_name -> cacheservice.driver.v1.ExchangeError
+	81,  // 73: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	44,  // 74: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
+	72,  // 75: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
+	90,  // 76: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	91,  // 77: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	92,  // 78: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	73,  // 79: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
+	49,  // 80: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
+	47,  // 81: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
+	51,  // 82: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
+	49,  // 83: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
+	93,  // 84: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
+	94,  // 85: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
+	95,  // 86: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
+	55,  // 87: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	96,  // 88: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
+	55,  // 89: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	97,  // 90: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
+	55,  // 91: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	98,  // 92: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
+	99,  // 93: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
+	55,  // 94: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	55,  // 95: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	55,  // 96: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	100, // 97: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
+	101, // 98: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
+	102, // 99: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
+	56,  // 100: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
+	58,  // 101: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
+	103, // 102: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
+	60,  // 103: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
+	104, // 104: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
+	105, // 105: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
+	106, // 106: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
+	62,  // 107: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
+	64,  // 108: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
+	107, // 109: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
+	108, // 110: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
+	66,  // 111: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
+	68,  // 112: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
+	109, // 113: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
+	110, // 114: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
+	111, // 115: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
+	112, // 116: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
+	57,  // 117: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
+	59,  // 118: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
+	113, // 119: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
+	61,  // 120: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
+	114, // 121: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
+	115, // 122: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
+	116, // 123: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
+	63,  // 124: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
+	65,  // 125: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
+	117, // 126: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
+	118, // 127: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
+	67,  // 128: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
+	69,  // 129: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
+	119, // 130: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
+	31,  // 131: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
+	15,  // 132: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
+	53,  // 133: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
+	50,  // 134: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
+	6,   // 135: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
+	8,   // 136: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
+	17,  // 137: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
+	11,  // 138: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
+	18,  // 139: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
+	21,  // 140: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
+	120, // 141: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
+	45,  // 142: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
+	62,  // 143: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
+	56,  // 144: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
+	58,  // 145: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
+	60,  // 146: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
+	64,  // 147: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
+	66,  // 148: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
+	68,  // 149: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
+	41,  // 150: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
+	16,  // 151: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
+	54,  // 152: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
+	52,  // 153: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
+	7,   // 154: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
+	10,  // 155: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
+	86,  // 156: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	13,  // 157: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
+	20,  // 158: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
+	23,  // 159: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
+	48,  // 160: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
+	46,  // 161: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
+	63,  // 162: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
+	57,  // 163: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
+	59,  // 164: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
+	61,  // 165: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
+	65,  // 166: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
+	67,  // 167: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
+	69,  // 168: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
+	150, // [150:169] is the sub-list for method output_type
+	131, // [131:150] is the sub-list for method input_type
+	131, // [131:131] is the sub-list for extension type_name
+	131, // [131:131] is the sub-list for extension extendee
+	0,   // [0:131] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_driver_v1_driver_proto_init() }

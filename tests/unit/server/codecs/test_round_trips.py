@@ -498,3 +498,18 @@ def test_a_load_gets_the_same_fields_from_columns_as_from_a_response_of_its_own(
         if batch.results(columns.reads(Reads.of([sent]))) != [LeasedRead.of(encode.get(sent))]
     }
     assert different == {"awaited_load"}  # It needs a ticket, and columns send none.
+
+
+@pytest.mark.parametrize("kind", [ops.EXCLUSIVE_LOCK, ops.BEST_EFFORT_LOCK])
+def test_a_forwarded_lock_keeps_its_kind(kind: int) -> None:
+    request = pb.SetRequest()
+    encode._fill_set_request(request, SET(500, exact_ttl=True, lock=kind))
+    assert decode.set_(request, BOUNDS).lock == kind
+
+
+@pytest.mark.parametrize(
+    ("sent", "field"), [({"lock": 3, "exact_ttl": True}, "lock"), ({"lock": 1}, "exact_ttl")]
+)
+def test_a_lock_needs_a_known_kind_and_an_exact_ttl(sent: dict[str, Any], field: str) -> None:
+    with pytest.raises(InvalidArgument, match=field):
+        decode.set_(pb.SetRequest(key="k", ttl_seconds=1, **sent), BOUNDS)

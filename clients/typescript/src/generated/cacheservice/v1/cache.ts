@@ -35,6 +35,13 @@ export enum GetOutcome {
   UNRECOGNIZED = -1,
 }
 
+export enum LockKind {
+  UNSPECIFIED = 0,
+  EXCLUSIVE = 1,
+  BEST_EFFORT = 2,
+  UNRECOGNIZED = -1,
+}
+
 export enum SetOutcome {
   UNSPECIFIED = 0,
   STORED = 1,
@@ -115,6 +122,7 @@ export interface SetRequest {
   absent: boolean;
   exactTtl: boolean;
   attempt: Attempt | undefined;
+  lock: LockKind;
 }
 
 export interface SetResponse {
@@ -593,6 +601,7 @@ function createBaseSetRequest(): SetRequest {
     absent: false,
     exactTtl: false,
     attempt: undefined,
+    lock: 0,
   };
 }
 
@@ -645,6 +654,9 @@ export const SetRequest: MessageFns<SetRequest> = {
     }
     if (message.attempt !== undefined) {
       Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
+    }
+    if (message.lock !== 0) {
+      writer.uint32(128).int32(message.lock);
     }
     return writer;
   },
@@ -782,6 +794,14 @@ export const SetRequest: MessageFns<SetRequest> = {
             message.attempt = Attempt.decode(reader, reader.uint32());
             continue;
           }
+          case 16: {
+            if (tag !== 128) {
+              break;
+            }
+
+            message.lock = reader.int32() as any;
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -818,6 +838,7 @@ export const SetRequest: MessageFns<SetRequest> = {
     message.attempt = (object.attempt !== undefined && object.attempt !== null)
       ? Attempt.fromPartial(object.attempt)
       : undefined;
+    message.lock = object.lock ?? 0;
     return message;
   },
 };

@@ -31,6 +31,7 @@ import {
   IncrementRequest,
   IncrementResponse,
   Invalidation,
+  LockKind,
   RateLimitRequest,
   RateLimitResponse,
   ReadPreference,
@@ -187,6 +188,7 @@ export interface SetRequest {
   absent: boolean;
   exactTtl: boolean;
   attempt: Attempt | undefined;
+  lock: LockKind;
   collection: boolean;
   upload: Upload | undefined;
 }
@@ -1479,6 +1481,7 @@ function createBaseSetRequest(): SetRequest {
     absent: false,
     exactTtl: false,
     attempt: undefined,
+    lock: 0,
     collection: false,
     upload: undefined,
   };
@@ -1533,6 +1536,9 @@ export const SetRequest: MessageFns<SetRequest> = {
     }
     if (message.attempt !== undefined) {
       Attempt.encode(message.attempt, writer.uint32(122).fork()).join();
+    }
+    if (message.lock !== 0) {
+      writer.uint32(128).int32(message.lock);
     }
     if (message.collection !== false) {
       writer.uint32(800).bool(message.collection);
@@ -1676,6 +1682,14 @@ export const SetRequest: MessageFns<SetRequest> = {
             message.attempt = Attempt.decode(reader, reader.uint32());
             continue;
           }
+          case 16: {
+            if (tag !== 128) {
+              break;
+            }
+
+            message.lock = reader.int32() as any;
+            continue;
+          }
           case 100: {
             if (tag !== 800) {
               break;
@@ -1728,6 +1742,7 @@ export const SetRequest: MessageFns<SetRequest> = {
     message.attempt = (object.attempt !== undefined && object.attempt !== null)
       ? Attempt.fromPartial(object.attempt)
       : undefined;
+    message.lock = object.lock ?? 0;
     message.collection = object.collection ?? false;
     message.upload = (object.upload !== undefined && object.upload !== null)
       ? Upload.fromPartial(object.upload)
