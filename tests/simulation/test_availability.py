@@ -88,7 +88,8 @@ def test_the_survivor_of_three_counts_down_and_then_warns() -> None:
         assert action(await check(world, "n1", NONE, NONE, NONE)) == "wait: n1 will serve alone in 9 s"
         await call(world, "n1", Increment("volatile:0", 1))
         found = await check(world, "n1", ALL, NONE, NONE)
-        assert causes(found) == [Cause.MINORITY, Cause.MISSING_REPLICAS]
+        assert causes(found) == [Cause.MINORITY, Cause.LOCKS_REFUSED, Cause.MISSING_REPLICAS]
+        assert found.warnings[1].action.endswith("run `cacheservice forget n2 n3`")
         assert found.warnings[0].action == "bring n2, n3 back, or replace what is off for good"
         assert causes(await check(world, "n2", ALL, ALL, ALL)) == [Cause.DOWN]
         await heal(world)

@@ -161,6 +161,7 @@ class Proposer:
             stopped,
             self._absences.has_waited_enough(),
             lacks_seeds=not self._seeds.are_met,
+            silent_seeds=frozenset(self._seeds.silent),
             min_members=self._ownership.min_members,
             expired_delay=self._ownership.configuration.delayed_since
             if self._absences.delay_left_ms() == 0

@@ -39,6 +39,7 @@ class Cause(StrEnum):
     MISSING_DATA = "keys-wait-for-missing-nodes"
     FAILING_DISK = "a-disk-fails-or-is-full"
     MINORITY = "a-minority-serves"
+    LOCKS_REFUSED = "locks-are-refused"
     DOWN = "a-node-is-down"
     AWAITED = "a-node-is-awaited"
     EXCLUDED = "a-node-is-excluded"
@@ -306,7 +307,7 @@ def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Pr
         return Problem(
             Cause.NO_MAJORITY,
             f"exactly half of the nodes serve only reads and plain writes: {_away(facts, absent)}",
-            f"wait: {format_names(current.members)} will serve everything {_when(facts)}",
+            f"wait: {format_names(current.members)} will serve everything but locks {_when(facts)}",
             facts.unreachable & absent,
         )
     if guarantee is Guarantee.VOLATILE:
@@ -342,6 +343,8 @@ def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Itera
     if lacks_majority and not facts.has_too_few_members:
         yield _minority(facts, missed)
         blamed, absent = blamed | missed, down | _best_names(missed)
+    if current.rivals and Guarantee.VOLATILE in facts.guarantees and not facts.has_too_few_members:
+        yield locks_refused(current)
     if facts.is_flushing_after_merge:
         yield Problem(
             Cause.MERGE_FLUSH,
@@ -470,6 +473,18 @@ def _minority(facts: Facts, missed: frozenset[str]) -> Problem:
         action = f"bring {names} back, or replace what is off for good"
     reason = f"{side} without a majority, and may return values that were replaced on {names}"
     return Problem(Cause.MINORITY, reason, action, missed)
+
+
+def locks_refused(current: Configuration) -> Problem:
+    """Describes a side that has `Configuration.rivals`."""
+    side, names = _subject(current.members, "grants", "grant"), format_names(current.rivals)
+    forget = f"cacheservice forget {' '.join(sorted(current.rivals))}"
+    return Problem(
+        Cause.LOCKS_REFUSED,
+        f"no majority: {side} no locks, because {names} may be granting them behind a partition",
+        f"bring {names} back; only if they have stopped, run `{forget}`",
+        current.rivals,
+    )
 
 
 def _is_address(name: str) -> bool:

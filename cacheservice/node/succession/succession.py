@@ -82,6 +82,7 @@ from cacheservice.node.succession.lagging import (
     would_lose_writes,
 )
 from cacheservice.node.succession.quorums import QUORUMS, Quorum, Tally
+from cacheservice.node.succession.rivals import next_rivals, next_silent_holders
 from cacheservice.ring import RingMember, shared_ring
 
 
@@ -109,6 +110,8 @@ class Survey:
     """Fewer participants go on only as a majority."""
     expired_delay: int = 0
     """The `RebalancingDelay.since` of a delay whose time is up, or one of whose absent nodes has crashed."""
+    silent_seeds: frozenset[str] = frozenset()
+    """With `lacks_seeds`, their names or addresses, as far as the proposer has checked."""
 
     def accepted(self) -> list[Configuration]:
         """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
@@ -292,7 +295,15 @@ def _can_spare(survey: Survey, nodes: frozenset[str], unfit: set[str], term: int
 
 def successor(survey: Survey, participants: frozenset[str], term: int) -> Configuration | None:
     """Returns the configuration for `term`; None if the participants have no quorum, or are all leaving."""
-    return _Succession(survey, participants, term).configuration()
+    next_ = _Succession(survey, participants, term).configuration()
+    if next_ is None:
+        return None
+    last, seeds = survey.latest(), survey.silent_seeds if survey.lacks_seeds else None
+    return replace(
+        next_,
+        rivals=next_rivals(last, next_, participants | survey.stopped | survey.forgotten, seeds),
+        silent_holders=next_silent_holders(last, next_, survey.stopped),
+    )
 
 
 def changes_nothing(before: Configuration, after: Configuration) -> bool:
@@ -305,7 +316,7 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
         }
         handoff = each.handoff, each.is_moving, each.lagging
         given_up = each.given_up and each.given_up.processes
-        return each.records, handoff, each.rebalancing_delay, each.unsent_to, given_up, quorums
+        return each.records, handoff, each.rebalancing_delay, each.unsent_to, given_up, quorums, each.rivals
 
     return not after.begins_flush and outline(before) == outline(after)
 

@@ -676,6 +676,8 @@ class Configuration(_message.Message):
     GIVEN_UP_FIELD_NUMBER: _builtins.int
     SUCCESSORS_FIELD_NUMBER: _builtins.int
     RESERVATION_AFTER_DRAIN_FIELD_NUMBER: _builtins.int
+    RIVALS_FIELD_NUMBER: _builtins.int
+    SILENT_HOLDERS_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
     first_version: _builtins.int
@@ -744,6 +746,16 @@ class Configuration(_message.Message):
         ones. A version that does not know this field ends the wait with its next proposal.
         """
 
+    @_builtins.property
+    def rivals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Without a majority: the absent voters and seeds that are neither known to have stopped nor forgotten. While there
+        are any, exclusive locks are refused.
+        """
+
+    @_builtins.property
+    def silent_holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The nodes in `given_up` that are not known to have stopped. They may have locks that are still held."""
+
     def __init__(
         self,
         *,
@@ -768,10 +780,12 @@ class Configuration(_message.Message):
         given_up: Global___GivenUp | None = ...,
         successors: Global___Successors | None = ...,
         reservation_after_drain: Global___Reservation | None = ...,
+        rivals: _abc.Iterable[_builtins.str] | None = ...,
+        silent_holders: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "successors", b"successors"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "scanned", b"scanned", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "rivals", b"rivals", "scanned", b"scanned", "silent_holders", b"silent_holders", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

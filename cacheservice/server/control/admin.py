@@ -202,9 +202,12 @@ class AdminServicer:
             )
         for _ in range(FORGET_ATTEMPTS):
             if await node.proposer.forget(node_ids):
-                awaited = node.ownership.configuration.awaited()
+                after = node.ownership.configuration
+                awaited = sorted(after.rivals.union(after.awaited()))
                 if forgotten := sorted(
-                    node_ids.intersection([*before.awaited(), *before.away]).difference(awaited)
+                    node_ids.intersection([*before.awaited(), *before.away, *before.rivals]).difference(
+                        awaited
+                    )
                 ):
                     _log.warning(
                         "`cacheservice forget` was run: no longer waiting for the data of %s",
