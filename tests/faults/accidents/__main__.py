@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.faults.accidents.catalog import ACCIDENTS, Accident
-from tests.faults.accidents.outcome import TITLES, Outcome
+from tests.faults.accidents.outcome import REFUSAL_TITLES, TITLES, Outcome
 from tests.faults.accidents.run import AccidentRun
 from tests.faults.jobs import execute
 from tests.faults.report import header, row
@@ -52,6 +52,7 @@ def table_row(outcomes: dict[AccidentRun, Outcome], systems: list[bool]) -> str:
         outcome = outcomes.get(replace(run, redis=redis))
         cells += outcome.cells() if outcome else [""] * len(TITLES)
         if not redis:
+            cells += outcome.refusal_cells() if outcome else [""] * len(REFUSAL_TITLES)
             cells.append(", ".join(f"**{miss}**" for miss in outcome.misses()) or "met" if outcome else "")
     return row(run.accident.title, "yes" if run.has_disks else "no", bounds(run.accident), *cells)
 
@@ -66,7 +67,7 @@ def main() -> int:
         runs = [run for run in runs if run.folder.exists()]
     if not runs:
         sys.exit("there are no such runs")
-    titles = {False: [*TITLES, "result"], True: [f"Redis Cluster: {TITLES[0]}", *TITLES[1:]]}
+    titles = {False: [*TITLES, *REFUSAL_TITLES, "result"], True: [f"Redis Cluster: {TITLES[0]}", *TITLES[1:]]}
     print(header("accident", "disks", "bounds", *(title for redis in systems for title in titles[redis])))
     outcomes: dict[AccidentRun, Outcome] = {}
     ended = iter(runs) if options.explain else execute(runs, options.jobs)

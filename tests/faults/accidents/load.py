@@ -26,11 +26,11 @@ _KEYS = 500
 Probe = Callable[[str], Awaitable[None]]
 
 
-async def keep_probing(history: History, name: str, probe: Probe) -> None:
+async def keep_probing(history: History, name: str, probe: Probe, action: str = "probe") -> None:
     """Starts probes on a schedule that does not wait for replies, as the users of a site do."""
 
     async def record(key: str) -> None:
-        with history.record(name, "probe", key):
+        with history.record(name, action, key):
             await probe(key)
 
     start = history.now()
@@ -43,6 +43,21 @@ async def keep_probing(history: History, name: str, probe: Probe) -> None:
 async def probe_natively(client: Client[bytes], key: str) -> None:
     await client.set(key, VALUE)
     await client.get(key)
+
+
+async def probe_lock(client: Client[bytes], key: str) -> None:
+    """A lock that is busy is not refused: the release of an earlier probe may have failed."""
+    lock = client.lock(key, wait=0)
+    if await lock.acquire():
+        await lock.release()
+
+
+REFUSABLE = {"locks": probe_lock, "noeviction": probe_natively}
+"""By namespace, the probes of keys that may be refused while cached ones are served. They have no bounds."""
+REFUSABLE_SETTINGS = """\
+namespaces.locks = {regions = "local"}
+namespaces.noeviction = {regions = "local", policy = "noeviction", share = 0.1}
+"""
 
 
 class RedisPort:

@@ -6,13 +6,14 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
-from tests.faults.accidents.load import PROBES_PER_SECOND
+from tests.faults.accidents.load import PROBES_PER_SECOND, REFUSABLE
 from tests.faults.accidents.run import ENTRIES, AccidentRun
 from tests.faults.checkers import acknowledged, attempted
 from tests.faults.history import Operation, read_history
 from tests.faults.report import logs_with_tracebacks
 
 TITLES = ("without service", "entries kept", "failed probes")
+REFUSAL_TITLES = tuple(f"{name} refused" for name in REFUSABLE)
 
 
 class Outcome:
@@ -31,6 +32,11 @@ class Outcome:
             client: _timeline([op for op in probes if op.workload == client], start)
             for client in sorted({op.workload for op in probes})
         }
+        refusable = [op for op in attempted(history, "refusable") if start <= op.start < end]
+        self._refusals = {
+            name: _timeline([op for op in refusable if op.workload == name], start) for name in REFUSABLE
+        }
+        self._errors = Counter(f"{op.workload}: {op.error}" for op in probes + refusable if not op.ok)
         self.seconds = max((line.count("X") for line in self._timelines.values()), default=0)
         self.failed_probes = max(Counter(op.workload for op in self._failures).values(), default=0)
         self.kept_percent = next(
@@ -70,12 +76,19 @@ class Outcome:
             return "does not return", kept, ""
         return f"{self.seconds} s", kept, f"{self.failed_probes}"
 
+    def refusal_cells(self) -> Iterator[str]:
+        """Yields the figures under REFUSAL_TITLES: the seconds in which any probe failed."""
+        for line in self._refusals.values():
+            seconds = f"{len(line) - line.count('.')} s" + ", to the end" * bool(line[-3:].strip("."))
+            yield seconds if self.is_complete else ""
+
     def explain(self) -> Iterator[str]:
         """Yields each client's timeline, and the most frequent errors."""
         yield f"\n{self._run.folder}: {', '.join(self.misses()) or 'within bounds'}"
-        yield from (f"{client:>10} {line}" for client, line in self._timelines.items())
-        errors = Counter(f"{op.workload}: {op.error}" for op in self._failures)
-        yield from (f"{count:>10} {error}" for error, count in errors.most_common(5))
+        yield from (
+            f"{client:>10} {line}" for client, line in (self._timelines | self._refusals).items() if line
+        )
+        yield from (f"{count:>10} {error}" for error, count in self._errors.most_common(8))
         if not self.is_complete:
             yield (self._run.folder / "clients.log").read_text()[-3_000:]
 

@@ -15,7 +15,15 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.util.steps import chunks
 from tests.e2e.network import address_of
 from tests.faults.accidents.catalog import ACCIDENTS, Accident
-from tests.faults.accidents.load import Probe, RedisClusterProbes, RedisPort, keep_probing, probe_natively
+from tests.faults.accidents.load import (
+    REFUSABLE,
+    REFUSABLE_SETTINGS,
+    Probe,
+    RedisClusterProbes,
+    RedisPort,
+    keep_probing,
+    probe_natively,
+)
 from tests.faults.checkers import attempted
 from tests.faults.cluster import Cluster
 from tests.faults.history import History
@@ -73,12 +81,13 @@ class AccidentRun:
             yield from ("--data-dir", "data")
         if self.accident.has_zones:
             yield from ("--zone", f"zone{host % 2}")
-        if others := [other[0] for other in self.accident.regions if other != region]:
-            file = self.folder.absolute() / f"n{host}.toml"
-            file.write_text(
-                "".join(f'regions.r{other}.address = "{address_of(other)}"\n' for other in others)
-            )
-            yield from ("--config", str(file), "--region", f"r{region[0]}", "--regions-default", "copy")
+        others = [other[0] for other in self.accident.regions if other != region]
+        file = self.folder.absolute() / f"n{host}.toml"
+        addresses = (f'regions.r{other}.address = "{address_of(other)}"\n' for other in others)
+        file.write_text(REFUSABLE_SETTINGS + "".join(addresses))
+        yield from ("--config", str(file))
+        if others:
+            yield from ("--region", f"r{region[0]}", "--regions-default", "copy")
             yield from ("--seeds", ",".join(map(address_of, region)))
 
     async def _drive(self, cluster: Cluster, history: History) -> None:
@@ -139,6 +148,12 @@ class AccidentRun:
                 stack.push_async_callback(port.aclose)
                 tasks.create_task(port.check_readiness())
                 probes = {"python": partial(probe_natively, client), "redis-port": port.probe}
+                for name, refusable in REFUSABLE.items():
+                    # A client's failed write holds up its later ones, so each kind has its own.
+                    own = await stack.enter_async_context(
+                        Client(list(map(address_of, hosts)), timeout=timeout)
+                    )
+                    tasks.create_task(keep_probing(history, name, partial(refusable, own), "refusable"))
             for name, probe in probes.items():
                 tasks.create_task(keep_probing(history, name, probe))
 

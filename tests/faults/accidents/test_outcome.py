@@ -58,3 +58,18 @@ def test_an_outcome_reports_the_bounds_that_it_misses(
 @pytest.mark.parametrize(("event", "problem"), [("completed", "does not heal"), ("healed", "aborted")])
 def test_a_run_must_heal_and_complete(tmp_path: Path, event: str, problem: str) -> None:
     assert list(outcome_of(tmp_path, "two-vanish", [0], 1, (event,)).problems()) == [problem]
+
+
+def test_refused_locks_and_noeviction_keys_are_counted_apart(tmp_path: Path) -> None:
+    outcome_of(tmp_path, "two-vanish", [0] * 6, 1)
+    run = AccidentRun("two-vanish", tmp_path)
+    probes = [
+        Operation(name, "refusable", "", time, time, error="Error" * (time in failed))
+        for name, failed in (("locks", (0, 0.5, 2)), ("noeviction", (4, 5.5)))
+        for time in (half / 2 for half in range(12))
+    ]
+    with (run.folder / "history.jsonl").open("a") as history:
+        history.write(to_json_lines(probes))
+    outcome = Outcome(run)
+    assert list(outcome.refusal_cells()) == ["2 s", "2 s, to the end"]
+    assert (outcome.cells(), list(outcome.misses())) == (("0 s", "100 %", "0"), [])
