@@ -57,6 +57,8 @@ APPLIED = "applied"
 """All members have executed the attempt, and they have a quorum."""
 RETRY_KEY = "retry"
 """The metadata key of an OutcomeUnknown whose outcome a retry with the same request id may still learn."""
+RECORDS_KEY = "records_ms"
+"""The metadata key of an OutcomeUnknown for a fetch: the write was not executed in the last so many ms."""
 
 _SHOWN_CHARACTERS = 64
 

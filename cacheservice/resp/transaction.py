@@ -24,6 +24,14 @@ COMMAND_MODULES: Final = [strings, bitmaps, keys, hashes, lists, sets, sorted_se
 MAX_TOTAL_ARGUMENTS: Final = 250_000
 DELETIONS: Final = ("del", "unlink")
 """The writes for which a key that is too long is merely missing."""
+POPS: Final = frozenset(
+    [
+        *["lpop", "rpop", "lmpop", "lmove", "rpoplpush", "spop", "smove", "zpopmin", "zpopmax", "zmpop"],
+        *["getdel", "getset", "hgetdel", "eval"],
+        *[name.decode() for name in blocking.BLOCKING_COMMANDS],
+    ]
+)
+"""The commands whose replies may be needed to find what they have removed or moved."""
 EXPIRY_ONLY: Final = 1
 """In `watched` without commands: the caller does not need the key's state, which may take memory."""
 PIPELINE_SECONDS = 0.005
@@ -146,11 +154,14 @@ def build(
     writes: dict[str, None] = {}
     if len(commands) > 1 and sum([len(args) for args in commands]) > MAX_TOTAL_ARGUMENTS:
         raise TooLarge(f"ERR a transaction must have at most {MAX_TOTAL_ARGUMENTS} arguments")
-    has_script = has_eval = False
+    has_script = has_eval = may_pop = False
+    is_multi = len(commands) > 1 and not is_pipeline
     for args in commands:
         found = lookup(args)
         if found.name.startswith("eval"):
             has_script, has_eval = True, has_eval or found.name == "eval"
+        # A MULTI can pop with any read and write, as with LRANGE and LTRIM.
+        may_pop = may_pop or found.name in POPS or (is_multi and not names_in(args, found.writes))
         if is_pipeline and reads and writes:
             continue
         _declare(reads, database, names_in(args, found.reads), False)
@@ -161,7 +172,7 @@ def build(
         _check_keys(operation.keys, database, colocation)
     check_command_count(commands)
     if writes:
-        operation.request_id = next_request_id()
+        operation.request_id, operation.may_pop = next_request_id(), may_pop
     return operation
 
 

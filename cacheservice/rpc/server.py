@@ -107,7 +107,7 @@ def remaining_ms(timeout_ms: int, deadline_ms: int) -> int | None:
         return timeout_ms or None
     left_ms = deadline_ms - clock_ms()
     if left_ms <= 0:
-        raise DeadlineExceeded("the request arrived after its deadline, and was not executed")
+        raise DeadlineExceeded("an attempt arrived after its deadline")
     return min(left_ms, timeout_ms or 2**32 - 1)
 
 

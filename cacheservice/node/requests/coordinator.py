@@ -12,7 +12,7 @@ from collections.abc import Coroutine, Sequence
 from functools import partial
 from typing import Any
 
-from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed, WrongOwner
+from cacheservice.errors import AnswerTooLarge, CacheServiceError, OutcomeUnknown, Postponed, WrongOwner
 from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.node.batches.columns import Reads
 from cacheservice.node.cluster.ownership import Ownership
@@ -30,6 +30,7 @@ from cacheservice.node.operations import (
     Transaction,
     ValueJoin,
     Write,
+    WriteCollection,
     is_postponed,
     is_write,
     keys_of,
@@ -45,6 +46,7 @@ from cacheservice.node.requests.batcher import (
     kind_of,
 )
 from cacheservice.node.requests.forwarder import Forwarder
+from cacheservice.node.requests.lost_results import LostResults
 from cacheservice.node.requests.primary import Primary
 from cacheservice.node.requests.routing import (
     MAX_HOPS,
@@ -77,6 +79,53 @@ class _Attempt:
         self.failure: PeerUnreachable | None = None
 
 
+class _Pops:
+    """A client's request with pops. `done` gets its results, and cancelling that cancels the `work`."""
+
+    def __init__(self, operations: Sequence[Operation], work: Deferred[list[Result]], began: int) -> None:
+        self.operations = operations
+        self.began = began
+        self.done: EagerFuture[list[Result]] = EagerFuture()
+        self._work = work
+        self.done.when_done(self._on_done)
+
+    def take_results(self) -> list[Result] | None:
+        """Returns the results of the finished work; None if it has failed, or the caller has gone."""
+        try:
+            results = self._work.result()
+        except asyncio.CancelledError:
+            self.done.future.cancel()
+        except Exception as error:
+            if not self.done.done():
+                self.done.future.set_exception(error)
+        else:
+            return None if self.done.done() else results
+        return None
+
+    def in_doubt(self, results: list[Result]) -> list[int]:
+        """Returns the positions of the pops whose outcome is unknown."""
+        rows: list[int] = []
+        for row, each in enumerate(self.operations):
+            if isinstance(results[row], OutcomeUnknown) and (
+                not isinstance(each, Transaction) or each.may_pop
+            ):
+                rows.append(row)
+        return rows
+
+    def await_fetch(self, fetch: Deferred[list[Result]]) -> None:
+        self._work = fetch
+        fetch.work.when_done(self._on_fetched)
+
+    def _on_fetched(self, _: object) -> None:
+        results = self.take_results()
+        if results is not None:
+            self.done.deliver(results)
+
+    def _on_done(self, _: object) -> None:
+        if self.done.cancelled():
+            self._work.future.cancel()
+
+
 class Coordinator:
     """Executes operations on whichever nodes own their keys, within about `timeout_ms` milliseconds.
 
@@ -93,7 +142,9 @@ class Coordinator:
         transport: Transport,
         primary: Primary,
         forwarder: Forwarder,
+        process: int,
     ) -> None:
+        """`process` is a random number of at most 61 bits, from which this node counts its request ids."""
         self._shard = shard
         self._namespaces = namespaces
         self.max_response_bytes = max_response_bytes
@@ -102,6 +153,8 @@ class Coordinator:
         self._transport = transport
         self._primary = primary
         self._forwarder = forwarder
+        self._lost_results = LostResults(shard.clock, ownership, router, forwarder)
+        self._request_id = process
         self.tasks = Tasks()
         self._window = primary.window
         self._batcher = Batcher(self._begin_batch)
@@ -121,16 +174,49 @@ class Coordinator:
         """Executes a client's operations on their owners, and returns a result or an error for each.
 
         If a collection read asks for the values that its members name (`ValueJoin`), reads those too.
+        A pop that its caller cannot retry may take longer than `timeout_ms`; see lost_results.py.
         """
-        attempt_ms, has_joins = 0, False
+        attempt_ms, has_joins, has_pops = 0, False, False
         for each in operations:
             if isinstance(each, Write):
                 attempt_ms = max(attempt_ms, each.timeout_ms)
+                if isinstance(each, Transaction):
+                    has_pops = has_pops or each.may_pop
+                elif isinstance(each, WriteCollection) and each.is_pop and not each.request_id:
+                    # In a batch, the room for a pop's result is gone once the others have theirs.
+                    has_pops = self._identify(each) and len(operations) == 1
             elif isinstance(each, ReadCollection) and each.join is not None:
                 has_joins = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
+        began = self._shard.clock.now_ms() if has_pops else 0
         results = self.route(operations, timeout_ms, MAX_HOPS, term, may_batch)
+        if has_pops and isinstance(results, Deferred):
+            pops = _Pops(operations, results, began)
+            results.work.when_done(partial(self._on_popped, pops))
+            return Deferred(pops.done)
         return self._with_joins(operations, results, timeout_ms) if has_joins else results
+
+    def _identify(self, pop: WriteCollection) -> bool:
+        """Gives a pop a request id, so that it can be retried. Returns False if it needs none."""
+        ownership, has_journal = self._ownership, self._shard.disk.has_journal
+        if pop.lease_token or not (
+            ownership.needs_replication or has_journal or not ownership.is_primary(pop.key)
+        ):
+            return False
+        self._request_id += 1
+        pop.request_id = self._request_id
+        pop.idempotent = False  # An idempotency key stops a second pop, but does not return the elements.
+        return True
+
+    def _on_popped(self, pops: _Pops, _: object) -> None:
+        results = pops.take_results()
+        if results is None:
+            return
+        rows = pops.in_doubt(results)
+        if rows:
+            pops.await_fetch(self.spawn(self._lost_results.fetch(pops.operations, results, rows, pops.began)))
+        else:
+            pops.done.deliver(results)
 
     def _with_joins(
         self, operations: Sequence[Operation], results: MaybeDeferred[list[Result]], timeout_ms: int

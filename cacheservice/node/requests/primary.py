@@ -11,6 +11,7 @@ from functools import partial
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
+    RECORDS_KEY,
     RETRY_KEY,
     AnswerTooLarge,
     CacheServiceError,
@@ -444,6 +445,8 @@ class Primary:
 
     def _needs_confirmation(self, operation: Operation, result: Result) -> bool:
         """Whether replicas must confirm the key's state although the operation has changed nothing."""
+        if isinstance(result, OutcomeUnknown) and RECORDS_KEY in result.metadata:
+            return True  # A successor may have executed the write.
         if self._ownership.is_strict(operation.key):
             return not isinstance(result, (Unavailable, Postponed, AnswerTooLarge))
         if isinstance(result, CacheServiceError):

@@ -275,6 +275,7 @@ class Router:
             and not writing.is_repeatable(self._shard, operation)
         ):
             error = OutcomeUnknown(f"{result.message}; an earlier attempt may have been executed")
+            error.__cause__ = result
             if isinstance(result, (NotReady, NoOwnerReachable, DeadlineExceeded, WrongOwner)):
                 error.metadata[RETRY_KEY] = "true"
             return error

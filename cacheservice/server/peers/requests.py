@@ -182,7 +182,9 @@ def unreachable(node_id: str, error: Exception, *, was_sent: bool) -> Exception:
             return PeerUnreachable(node_id, "no answer in time", maybe_executed=was_sent)
         case NotReady() | ClusterIdMismatch() | NodeIdMismatch() | ProtocolMismatch():
             return PeerUnreachable(node_id, error.message, maybe_executed=False)
-        case Unavailable() | DeadlineExceeded() if not isinstance(error, EntriesLost):
+        case DeadlineExceeded():
+            return PeerUnreachable(node_id, error.message, maybe_executed=was_sent)
+        case Unavailable() if not isinstance(error, EntriesLost):
             return PeerUnreachable(node_id, error.message, maybe_executed=True)
         case _:
             return error

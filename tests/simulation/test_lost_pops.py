@@ -1,0 +1,186 @@
+"""A pop whose caller still waits is not lost, whichever node pauses and for however long."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter
+from random import Random
+
+import pytest
+
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.errors import CacheServiceError, NotReady, OutcomeUnknown
+from cacheservice.node.operations import CollectionWritten, Operation, Result, TransactionResult
+from cacheservice.resp.transaction import build
+from cacheservice.server.codecs import collections
+from tests.simulation.marks import SEEDS, in_simulation
+from tests.simulation.redis_commands import call
+from tests.simulation.restarts import simulate
+from tests.simulation.world import SimNode, World
+
+TIMEOUT_MS = 5_000
+JOBS = 120
+"""Number of jobs in each of the list, the set, the sorted set, and the keys for GETDEL."""
+POPS = [
+    "RPOP {q}list",
+    "BLPOP {q}list 0",
+    "LMOVE {q}list {q}moved LEFT RIGHT",
+    "LRANGE {q}list 0 1; LTRIM {q}list 2 -1",
+    "RPOP {q}list; ZPOPMAX {q}sorted",
+    "SPOP {q}set",
+    "BZPOPMIN {q}sorted 0",
+    "GETDEL {q}job",
+    "EVAL return(redis.call('spop',KEYS[1])) 1 {q}set",
+    "ListPop",
+    "ListPop with an idempotency key",
+]
+
+
+def operation_of(pop: str, number: int) -> Operation:
+    if pop.startswith("ListPop"):
+        request = driver_pb2.ListPopRequest(key="{q}list")
+        if pop != "ListPop":
+            request.options.idempotency_key = b"%d" % number
+        return collections.decode(request)
+    return build([each.encode().split() for each in pop.replace("}job", f"}}{number}").split(";")], 2, 0)
+
+
+def jobs_in(result: Result | bytes) -> list[bytes]:
+    if isinstance(result, CollectionWritten):
+        return list(result.response.elements)
+    reply = b"".join(result.response) if isinstance(result, TransactionResult) else result
+    return re.findall(rb"job-\w+", reply) if isinstance(reply, bytes) else []
+
+
+async def expire_records(node: SimNode) -> None:
+    while True:
+        await asyncio.sleep(1)
+        while node.node.shard.completions.expire(node.clock.now_ms()):
+            pass
+
+
+def roles_of(world: World) -> dict[str, SimNode]:
+    holders = world.nodes["n1"].node.ownership.holders("{q}list")
+    [other] = world.nodes.keys() - {holders.primary, *holders.replicas}
+    named = {"primary": holders.primary, "replica": holders.replicas[0], "other": other}
+    return {role: world.nodes[node_id] for role, node_id in named.items()}
+
+
+class Queues:
+    """Jobs in all kinds of entries, and workers that wait for each result."""
+
+    def __init__(self, world: World, random: Random) -> None:
+        self.pushed: list[bytes] = []
+        self.taken: list[bytes] = []
+        self.errors: list[CacheServiceError] = []
+        self.is_working = True
+        self._world = world
+        self._random = random
+        self._numbers = Counter[str]()
+
+    async def fill(self) -> None:
+        jobs = {kind: [f"job-{kind}{number}" for number in range(JOBS)] for kind in "lszk"}
+        self.pushed = [job.encode() for each in jobs.values() for job in each]
+        node = self._world.nodes["n1"]
+        await call(node, " ".join(["RPUSH {q}list", *jobs["l"]]))
+        await call(node, " ".join(["SADD {q}set", *jobs["s"]]))
+        await call(node, " 1 ".join(["ZADD {q}sorted", *jobs["z"]]))
+        await call(node, " ".join(["MSET", *[f"{{q}}{at} {job}" for at, job in enumerate(jobs["k"])]]))
+
+    async def work(self, node: SimNode, pop: str) -> None:
+        while self.is_working and self._numbers[pop] < JOBS:
+            self._numbers[pop] += 1
+            [result] = await node.serve(operation_of(pop, self._numbers[pop] - 1), TIMEOUT_MS)
+            if isinstance(result, CacheServiceError):
+                self.errors.append(result)
+            self.taken += jobs_in(result)
+            await asyncio.sleep(self._random.uniform(0, 0.002))
+
+    async def check(self) -> None:
+        """Each job has reached one worker or is still there."""
+        reads = ["LRANGE {q}list 0 -1", "SMEMBERS {q}set", "ZRANGE {q}sorted 0 -1"]
+        reads.append(" ".join(["MGET", *[f"{{q}}{at}" for at in range(JOBS)]]))
+        left = [job for read in reads for job in jobs_in(await call(self._world.nodes["n1"], read))]
+        assert sorted(self.taken + left) == sorted(self.pushed)
+        assert self.taken
+        assert left
+        assert not self._world.bugs
+
+
+def story(seed: int, called: str, paused: str, seconds: float) -> Queues:
+    """Workers pop through one node while others pause. Fails if a job is lost or delivered twice."""
+    done: list[Queues] = []
+
+    async def play(world: World) -> None:
+        random, roles = Random(seed), roles_of(world)
+        queues = Queues(world, random)
+        for node in world.nodes.values():
+            node.spawn(expire_records(node))
+        await queues.fill()
+        workers = [roles[called].spawn(queues.work(roles[called], pop)) for pop in POPS]
+        await asyncio.sleep(random.uniform(0.02, 0.04))
+        queues.is_working = False
+        await asyncio.gather(*[world.stand_still(roles[role], seconds) for role in paused.split()])
+        await asyncio.gather(*workers)
+        await world.until_whole(120)
+        await queues.check()
+        done.append(queues)
+
+    simulate(seed, 3, play, has_disks=False)
+    return done[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, SEEDS // 10))])
+@pytest.mark.parametrize("seconds", [7, *in_simulation([20]), 70])
+@pytest.mark.parametrize("paused", ["other", "primary", "replica"])
+@pytest.mark.parametrize("called", ["other", "primary", "replica"])
+def test_no_job_is_lost_when_a_node_pauses(called: str, paused: str, seconds: int, seed: int) -> None:
+    errors = story(seed, called, paused, seconds).errors
+    # The lack of a record proves nothing after a minute, or on a replica whose messages were reordered.
+    if seconds < 60 and paused != "primary":
+        assert not [each for each in errors if isinstance(each, OutcomeUnknown)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, SEEDS // 10))])
+@pytest.mark.parametrize("paused", ["primary replica", "primary replica other"])
+def test_no_job_is_lost_when_all_holders_pause(paused: str, seed: int) -> None:
+    story(seed, "other", paused, 7)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1, *in_simulation(range(2, SEEDS // 4))])
+def test_no_job_is_lost_while_an_overload_gets_healthy_nodes_excluded(seed: int) -> None:
+    async def play(world: World) -> None:
+        random, queues = Random(seed), Queues(world, Random(seed))
+        await queues.fill()
+        workers = [node.spawn(queues.work(node, pop)) for node in world.nodes.values() for pop in POPS[-3:]]
+        terms = world.nodes["n1"].node.ownership.term
+        for _ in range(6):
+            await asyncio.sleep(random.uniform(0, 0.02))
+            await world.stand_still(random.choice(list(world.nodes.values())), random.uniform(0.6, 2.5))
+        queues.is_working = False
+        await asyncio.gather(*workers)
+        await world.until_whole(120)
+        assert world.nodes["n1"].node.ownership.term > terms
+        await queues.check()
+
+    simulate(seed, 3, play, has_disks=False)
+
+
+def test_a_node_that_wakes_executes_no_pop_that_had_not_arrived() -> None:
+    async def play(world: World) -> None:
+        primary, _, other = roles_of(world).values()
+        await call(primary, "RPUSH {q}list job-1")
+        world.delays[other.node_id, primary.node_id] = 2
+        popping = other.spawn(call(other, "RPOP {q}list"))
+        await asyncio.sleep(0.1)
+        world.delays.clear()
+        await world.stand_still(other, 20)
+        with pytest.raises(NotReady, match="was not executed"):
+            await popping
+        assert await call(primary, "LLEN {q}list") == b":1\r\n"
+
+    simulate(0, 3, play, has_disks=False)
