@@ -29,6 +29,7 @@
     │   ├── WrongOwner          nodes disagree on the primary, and the hop limit is used up
     │   ├── TooFewReplicas      fewer nodes than min_replicas store the entry
     │   ├── TooFewMembers       the ring has fewer nodes than min_members, so nothing is served
+    │   ├── LockUnavailable     nodes that do not respond may have given the lock to another caller
     │   ├── EntriesLost         an export is incomplete: some entries are gone, or `colocate` has changed
     │   ├── OutcomeUnknown      the operation may have been executed, but there was no response
     │   └── NotReady            the node is starting, stopping or cut off; another one can serve
@@ -289,6 +290,12 @@ class TooFewMembers(Unavailable):
     """Nothing is served, because the cluster has fewer nodes than the setting min_members."""
 
     reason = "TOO_FEW_MEMBERS"
+
+
+class LockUnavailable(Unavailable):
+    """A lock is neither granted nor renewed, because it may have a holder behind a network partition."""
+
+    reason = "LOCK_UNAVAILABLE"
 
 
 class EntriesLost(Unavailable):

@@ -30,6 +30,7 @@ from cacheservice.errors import (
     InvalidArgument,
     LockBusy,
     LockLost,
+    LockUnavailable,
     OutcomeUnknown,
     Overloaded,
     ResourceExhausted,
@@ -115,7 +116,9 @@ class Claim:
                 self.token = self._version
                 return 0
             self._responded_at = real_time()
-        except (Unavailable, DeadlineExceeded, Overloaded):
+        except (Unavailable, DeadlineExceeded, Overloaded) as error:
+            if isinstance(error, LockUnavailable) and "retry_after_ms" in error.metadata:
+                self._responded_at = real_time()  # No outage: an unknown holder's time is not up yet.
             if real_time() >= min(self._waits_until, self._responded_at + MAX_OUTAGE_SECONDS):
                 raise
             return _LONGEST_PAUSE_SECONDS

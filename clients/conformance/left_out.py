@@ -7,6 +7,7 @@ import pytest
 LEFT_OUT = {
     "has no locks": [
         "test_failed_releases.py",
+        "test_locks_without_majority.py",
         "test_locks_are_renewed_and_exclude_all_languages",
         "test_a_lost_lock_is_left_to_its_new_holder",
         "test_a_cancelled_call_leaves_no_lock",

@@ -416,7 +416,8 @@ func (b *batch) errorAt(row int) error {
 // isInDoubt reports whether a row has failed, but may have been executed or may still be.
 func (b *batch) isInDoubt(row int) bool {
 	err := b.errorAt(row)
-	return !b.expires.IsZero() && isTransient(err) && !isResend(err) && !errors.Is(err, errTooFewMembers)
+	return !b.expires.IsZero() && isTransient(err) && !isResend(err) &&
+		!errors.Is(err, errTooFewMembers) && !errors.Is(err, ErrLockUnavailable)
 }
 
 // lostUntil returns when a batch without a response expires. After a response, no node executes its rows.

@@ -151,6 +151,8 @@ func (c *cluster) evaluate(call *call, enqueued time.Time) {
 	case errors.Is(call.err, ErrOverloaded) && call.attempt == nil && call.operation.GetSet() == nil:
 		pause := retryAfter(call.err) // The caller of a read would otherwise query the origin.
 		call.resumes = time.Now().Add(pause + rand.N(pause/2+1))
+	case errors.Is(call.err, ErrLockUnavailable) && !inDoubt:
+		call.finished = true // It comes from the key's primary.
 	case isTransient(call.err), inDoubt && (b.err != nil || errors.Is(call.err, ErrOverloaded)):
 		call.tried = append(call.tried, b.node)
 		call.finished = !inDoubt && c.isDown() && c.life.Err() == nil

@@ -43,6 +43,8 @@ var (
 	ErrUnavailable      = kind(codes.Unavailable, "", "unavailable")
 	// ErrOutcomeUnknown means that a write that must not run twice, such as an increment, may have been executed.
 	ErrOutcomeUnknown = kind(codes.Unavailable, "OUTCOME_UNKNOWN", "the write may have been executed")
+	// ErrLockUnavailable means that a lock was refused, because it may have a holder behind a network partition.
+	ErrLockUnavailable = kind(codes.Unavailable, "LOCK_UNAVAILABLE", "the lock is unavailable")
 	// ErrLoadFailed means that other callers' loads of the value have failed slowly, twice in a row.
 	ErrLoadFailed = kind(codes.Aborted, "LOAD_FAILED", "load failed")
 	// ErrOriginBusy means that max_concurrent_loads or max_loads_per_second has kept the loader from running.

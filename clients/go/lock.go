@@ -26,7 +26,8 @@ const (
 
 // Lock is a held distributed lock: a lease with a fencing token (Gray and Cheriton, SOSP 1989; Burrows, OSDI 2006).
 // It is renewed in the background until [Lock.Unlock]. Keep locks in a namespace with consistency = "strict": elsewhere
-// an eviction or a partition can give one two holders.
+// the loss of its copies can give one two holders. A side that may be a partition's minority fails with
+// [ErrLockUnavailable].
 type Lock struct {
 	cluster *cluster
 	key     string
@@ -61,7 +62,7 @@ func (c *Client) acquire(caller context.Context, key string, ttl time.Duration, 
 	}
 	l := &Lock{cluster: c.cluster, key: strings.Clone(key), ttl: ttl, holder: []byte(rand.Text())}
 	for round, responded := 0, time.Now(); ; round++ {
-		if err = l.write(ctx); err == ErrLockBusy {
+		if err = l.write(ctx); err == ErrLockBusy || mayBeHeld(err) {
 			responded = time.Now()
 		} else if !isOutage(err) {
 			break
@@ -85,6 +86,12 @@ func (c *Client) acquire(caller context.Context, key string, ttl time.Duration, 
 	l.mutex.Lock()
 	go l.renew()
 	return l, nil
+}
+
+// mayBeHeld reports whether a lock is refused only until an unknown holder's time is up, which is no outage.
+func mayBeHeld(err error) bool {
+	e, ok := errors.AsType[*Error](err)
+	return ok && e.Is(ErrLockUnavailable) && e.Metadata["retry_after_ms"] != ""
 }
 
 // Token returns the fencing token, which is higher than that of every earlier holder.

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.operations import Operation
+from cacheservice.node.operations import EXCLUSIVE_LOCK, Operation, Set
 from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.virtual_time import run
 from tests.simulation.world import NO_NAMESPACES, World
@@ -43,6 +43,11 @@ async def call(world: World, node_id: str, operation: Operation) -> Any:
             if not isinstance(result, Exception):
                 return result
             await asyncio.sleep(0.5)
+
+
+def lock_write(key: str, ttl_ms: int, version: int = 0, lock: int = EXCLUSIVE_LOCK) -> Set:
+    """Returns the write that acquires a lock, or renews that version of it."""
+    return Set(key, b"held", ttl_ms, if_absent=not version, if_version=version, exact_ttl=True, lock=lock)
 
 
 async def invalidate_tag(world: World, tag: str) -> None:

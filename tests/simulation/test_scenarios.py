@@ -21,6 +21,7 @@ from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespace
 from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.resp.transaction import build
 from tests.simulation.restarts import snapshot_all
+from tests.simulation.scenarios import call, lock_write
 from tests.simulation.virtual_time import now, run
 from tests.simulation.workload import transaction
 from tests.simulation.world import World
@@ -105,6 +106,10 @@ class Story:
         host = self.world.nodes[node_id]
         assert await host.spawn(host.node.proposer.forget(lost))
 
+    async def forget_rivals(self, node_id: str) -> None:
+        """Forgets the nodes that `status` names."""
+        await self.forget(node_id, *self.world.nodes[node_id].node.ownership.configuration.rivals)
+
     async def short_lists(self) -> None:
         """The nodes have room to list only a few written keys."""
         for host in self.world.nodes.values():
@@ -143,6 +148,23 @@ class Story:
 
     async def add(self, node_id: str, key: str, value: str) -> str:
         return await self._execute(node_id, ops.Set(self._key(key), value.encode(), if_absent=True))
+
+    async def lock(self, node_id: str, key: str, kind: str = "exclusive") -> str:
+        """Acquires a lock for 30 s. Any other kind is best effort."""
+        lock = ops.EXCLUSIVE_LOCK if kind == "exclusive" else ops.BEST_EFFORT_LOCK
+        return await self._execute(node_id, lock_write(self._key(key), 30_000, lock=lock))
+
+    async def renew(self, node_id: str, key: str, read_from: str = "") -> str:
+        version = await self._version(read_from or node_id, key)
+        return await self._execute(node_id, lock_write(self._key(key), 30_000, version))
+
+    async def unlock(self, node_id: str, key: str) -> str:
+        return await self._execute(node_id, ops.Delete(self._key(key), await self._version(node_id, key)))
+
+    async def _version(self, node_id: str, key: str) -> int:
+        found = await call(self.world, node_id, ops.Get(self._key(key)))
+        assert found.version, f"{key} is missing"
+        return int(found.version)
 
     async def delete(self, node_id: str, key: str) -> str:
         return await self._execute(node_id, ops.Delete(self._key(key)))

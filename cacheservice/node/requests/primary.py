@@ -38,6 +38,7 @@ from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import (
+    EXCLUSIVE_LOCK,
     Change,
     CollectionRead,
     CollectionWritten,
@@ -65,6 +66,7 @@ from cacheservice.node.replication.forked_writes import contested
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.replication.takeover import Acks, Reroute, Takeover
 from cacheservice.node.replication.window import SMALL_BYTES, Window
+from cacheservice.node.requests.lock_guard import LockGuard
 from cacheservice.node.requests.routing import MAX_HOPS, mark_as_retry
 from cacheservice.node.requests.window_queue import Part
 from cacheservice.node.shard import merging, reading, writing
@@ -168,6 +170,7 @@ class Primary:
         )
         """`WindowQueue.add`. `Coordinator` sets it."""
         self.transactions = Transactions(shard, clock, ownership, replicator.forked)
+        self.lock_guard = LockGuard(shard, clock, ownership)
 
     def apply(self, budget: RequestBudget, operations: Sequence[Operation]) -> MaybeDeferred[list[Result]]:
         """Applies the operations in order and commits their changes. Returns a result or an error for each.
@@ -502,6 +505,8 @@ class Primary:
 
     def _apply_one(self, operation: Operation) -> tuple[Result, Change | None]:
         shard, key = self._shard, operation.key
+        if isinstance(operation, Set) and operation.lock == EXCLUSIVE_LOCK:
+            self.lock_guard.check(operation)
         if self._ownership.is_contested and is_read_modify_write(operation):
             raise contested()
         if isinstance(operation, Set) and operation.min_replicas > 1:

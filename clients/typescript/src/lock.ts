@@ -26,6 +26,10 @@ const RELEASE_PAUSE_MS = 500;
 const repeated = new Set<(cause: unknown) => void>();
 const giveUpAll = () => repeated.forEach((giveUp) => giveUp("the process ends"));
 
+/** Whether a lock is refused only until an unknown holder's time is up, which is no outage. */
+const mayBeHeld = (error: unknown) =>
+  error instanceof CacheError && error.reason === "LOCK_UNAVAILABLE" && "retry_after_ms" in error.metadata;
+
 /** An acquired lock. It is renewed in the background until it is released. */
 export interface Lock extends AsyncDisposable {
   /** The fencing token, which is higher than that of every earlier holder. */
@@ -76,6 +80,7 @@ export class Claim implements Lock {
           if (!wait) return undefined;
           respondedAt = performance.now();
         } catch (error) {
+          if (mayBeHeld(error)) respondedAt = performance.now();
           const mayRetry = wait && isOutage(error) && performance.now() < respondedAt + MAX_OUTAGE_MS;
           if (!mayRetry || this.closed.aborted) throw error;
         }

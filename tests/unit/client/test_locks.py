@@ -14,7 +14,14 @@ import pytest
 
 from cacheservice.client import Client, JsonCodec, Lock, SetResult, SyncClient, SyncLock, locks
 from cacheservice.client.batching.operations import RpcOperation
-from cacheservice.errors import DeadlineExceeded, InvalidArgument, LockBusy, LockLost, OutcomeUnknown
+from cacheservice.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    LockBusy,
+    LockLost,
+    LockUnavailable,
+    OutcomeUnknown,
+)
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Delete, DeleteOutcome, Get, Operation
 from cacheservice.node.shard import writing
@@ -34,6 +41,7 @@ class Network:
         policy = NamespacePolicy(ttl_jitter=0.9, stale_ms=600_000, max_ttl_ms=10_000)
         self.shard = Shard("n1", Store(1 << 20), LoopClock(), Namespaces(policy), Random(1))
         self.faults: list[type[Exception] | None] = []
+        self.refusal: LockUnavailable | None = None
         self.delay: Callable[[], float] = lambda: 0.01
         self.lost = asyncio.Event()
         self.nodes = SimpleNamespace(is_closed=False)
@@ -50,6 +58,8 @@ class Network:
         return result
 
     async def change(self, operation: RpcOperation) -> SetResult:
+        if self.refusal is not None:
+            raise self.refusal.copy()
         result = await self._call(decode.set_(operation.request, decode.Bounds(operation.size, 1)))
         return SetResult(result.stored, result.version, 1)
 
@@ -146,6 +156,28 @@ async def test_random_faults_never_give_two_holders(network: Network) -> None:
 
     await asyncio.gather(*map(contend, contenders))
     assert network.lost.is_set()
+
+
+@simulated
+async def test_a_minority_lets_a_lock_run_out_and_fails_its_waiters(network: Network) -> None:
+    lock = network.lock()
+    assert await lock.acquire()
+    network.refusal = LockUnavailable("no majority")
+    await asyncio.sleep(TTL * 0.9)
+    assert (lock.held, network.lost.is_set()) == (True, False)
+    await asyncio.sleep(TTL * 0.1)
+    assert (lock.held, network.lost.is_set()) == (False, True)
+    with pytest.raises(LockUnavailable, match="no majority"):
+        await network.lock(wait=None).acquire()
+
+
+@simulated
+async def test_a_caller_waits_for_a_lock_that_may_be_held(network: Network) -> None:
+    network.refusal = LockUnavailable("may be held", retry_after_ms="1000")
+    waiting = asyncio.create_task(network.lock(wait=None).acquire())
+    await asyncio.sleep(2 * locks.MAX_OUTAGE_SECONDS)
+    network.refusal = None
+    assert await waiting
 
 
 async def test_locks_are_forwarded_with_their_exact_ttl() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -13,7 +14,7 @@ from dogpile.cache import make_region
 from cacheservice import SyncClient
 from cacheservice.contrib import shared_client
 from cacheservice.contrib.django import CacheServiceCache
-from cacheservice.errors import CacheServiceError, Overloaded, PermissionDenied
+from cacheservice.errors import CacheServiceError, LockUnavailable, Overloaded, PermissionDenied
 from cacheservice.server.admission import Admission
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.util import exits
@@ -83,3 +84,25 @@ async def test_dogpile_has_one_holder_when_a_node_leaves() -> None:
         await cluster.remove("n1")
         assert not await asyncio.to_thread(lambda: any(other.acquire(wait=False) for _, other in pairs))
         await asyncio.to_thread(lambda: [mine.release() for mine, _ in pairs])
+
+
+@pytest.mark.slow
+def test_a_minority_grants_only_the_lock_of_dogpile(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cacheservice.server.peers.gossip._SEND_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(shared_client, "_clients", {})
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        LocalCluster(seeds=[f"127.0.0.1:{silent.getsockname()[1]}"], join_timeout_seconds=0) as cluster,
+        SyncClient(cluster.addresses, timeout=60) as client,
+    ):
+        [address] = cluster.addresses
+        django = CacheServiceCache(address, {"OPTIONS": {"timeout": 60}})
+        region = make_region().configure("cacheservice", arguments={"targets": address, "timeout": 60})
+        try:
+            for lock in (client.lock("job", wait=0), django.lock("job", blocking_timeout=0)):
+                with pytest.raises(LockUnavailable, match="cacheservice forget"):
+                    lock.acquire()
+            assert region.get_or_create("k", lambda: client.get("dogpile:_dogpile_lock:k") is not None)
+        finally:
+            for shared in shared_client._clients.values():
+                shared.client.close()
