@@ -15,8 +15,8 @@ from typing import Final
 
 from cacheservice.node.collections.encoding import wrong_kind
 from cacheservice.node.operations import RateLimit, RateLimitResult
+from cacheservice.store.entry import RATE_LIMIT_MAGIC
 
-_MAGIC: Final = b"GCRA"
 _VALUE: Final = Struct(">4sIQI")
 """Magic, limit, period in milliseconds, and the ticks by which the expiry was rounded up."""
 
@@ -39,7 +39,7 @@ def take_tokens(operation: RateLimit, bucket: Bucket | None) -> tuple[RateLimitR
         used += operation.cost * period_ms
     ttl_ms = _divide_up(used, limit)
     result = RateLimitResult(not excess, (capacity - used) // period_ms, _divide_up(excess, limit), ttl_ms)
-    after = Bucket(_VALUE.pack(_MAGIC, limit, period_ms, ttl_ms * limit - used), ttl_ms)
+    after = Bucket(_VALUE.pack(RATE_LIMIT_MAGIC, limit, period_ms, ttl_ms * limit - used), ttl_ms)
     has_changed = bucket is None or bucket.ttl_ms != ttl_ms or bucket.value != after.value
     return result, after if operation.cost and has_changed else None
 
@@ -53,7 +53,7 @@ def _used_ticks(bucket: Bucket, period_ms: int) -> int:
     """Returns the tokens that the bucket lacks, at `period_ms` ticks each. Its own rate may be another."""
     if len(bucket.value) == _VALUE.size:
         magic, limit, stored_period_ms, rounding = _VALUE.unpack(bucket.value)
-        if magic == _MAGIC and stored_period_ms:
+        if magic == RATE_LIMIT_MAGIC and stored_period_ms:
             return _divide_up(max(0, bucket.ttl_ms * limit - rounding) * period_ms, stored_period_ms)
     raise wrong_kind("value", "rate limit")
 

@@ -2,10 +2,8 @@
 
 MAX_EVICTIONS = 500
 """Maximum number of entries that one large write evicts: compiled, it takes a millisecond."""
-MAX_URGENT_EVICTIONS = 2_000
-"""The same for a write that is refused unless it makes its own room; see MAX_OVERDRAFT."""
 MAX_RECLAIMING_EVICTIONS = 16_000
-"""The same for a write of megabytes that takes back lent memory, and so cannot be refused."""
+"""The same for a write of megabytes that takes back lent memory."""
 MIN_EVICTIONS = 4
 BYTES_PER_EVICTION = 48
 """A write may evict one additional entry for each multiple of this many bytes that it stores.
@@ -18,12 +16,14 @@ MAX_EXTRA_EVICTIONS = 32
 """
 SPARE_SHIFT = 9
 """Limits the space freed by eviction ahead of need to 1/512 of the store."""
-MAX_EVICTIONS_PER_SEGMENT = 32
-"""Maximum number of entries evicted from a segment before another one is considered."""
+EARLY_MERGE_SHIFT = 3
+"""Evictions merge a segment themselves once it has an eighth of the most entries, because they can empty it
+faster than `Store.maintain` comes round."""
 MAX_OVERDRAFT = 32 << 20
 """Maximum number of bytes by which large entries may exceed the limit until `maintain` has made room.
 
-The bound is an eighth of the store's size if that is less. Beyond it, further large entries are refused.
+The bound is an eighth of the store's size if that is less. Beyond it, a write evicts its own size, however
+many entries that takes.
 """
 BATCHES_PER_USE = 4
 """While the store is less than half full, LRU records accesses for only one in this many batches of reads.

@@ -60,7 +60,8 @@ class _Miniature:
     def _make_room(self, extra: int) -> None:
         entries = self.entries
         while entries.count and (entries.bytes + extra > self.max_bytes or entries.count >= _MAX_KEYS):
-            entries.evict()
+            slot, key, header = entries.victim()
+            entries.evict(slot, key, header)
 
     def pop(self, key: str) -> None:
         if slot := self.entries.table.find(key, hash(key)):

@@ -41,6 +41,9 @@ _HAS_SOURCE_VERSION: Final = 32
 _OUTLIVES_FIELDS: Final = 64
 _RARE_BYTES: Final = 8
 """Size of a number that few entries have. These precede the tags, and count towards their size."""
+_LOCK: Final = 1
+"""Stands in place of `outlives_fields_ms` in a lock. Only a hash has fields, so a node or a reader of files
+that knows nothing of locks ignores it, and passes it on."""
 _FLAG_BYTES: Final = [bytes((flags,)) for flags in range(256)]
 _VERSION_START: Final = 8
 _CREATED_START: Final = 16
@@ -58,6 +61,10 @@ Packed = NewType("Packed", bytes)
 
 VIEWED_BYTES: Final = 1024 * 1024
 """Entries of at least this size are read through a memoryview, because copying would dominate the read."""
+
+RATE_LIMIT_MAGIC: Final = b"GCRA"
+"""Begins the value of a rate limit; see node/rate_limits.py."""
+_RATE_LIMIT_BYTES: Final = 20
 
 MAX_TIME = 2**63
 """Latest time, in ms, that an entry may contain."""
@@ -83,6 +90,7 @@ class Entry(Record):
         provisional: bool = False,
         source_version: int = 0,
         outlives_fields_ms: int = 0,
+        is_lock: bool = False,
     ) -> None:
         self.value = value
         self.version = version
@@ -108,6 +116,8 @@ class Entry(Record):
         """A lower version that invalidations compare instead, or 0; see tombstones/source_versions.py."""
         self.outlives_fields_ms = outlives_fields_ms
         """For a hash that `expires` with its last field: how much later its own time to live ends."""
+        self.is_lock = is_lock
+        """Whether the entry is a lock, and so is evicted last. A collection is none."""
 
     @property
     def is_plain(self) -> bool:
@@ -122,6 +132,7 @@ class Entry(Record):
             or self.provisional
             or self.source_version
             or self.outlives_fields_ms
+            or self.is_lock
         )
 
     @property
@@ -139,7 +150,7 @@ class Entry(Record):
 
     def successor(self, created: int, expires: int) -> Entry:
         """Returns an entry without value and version that has what an edit, renaming or copy inherits."""
-        entry = Entry(b"", 0, created, expires, tags=self.tags)
+        entry = Entry(b"", 0, created, expires, tags=self.tags, is_lock=self.is_lock)
         if self.provisional:  # It takes over the contents, and so must not outlive them.
             entry.make_provisional(self.expires)
         return entry
@@ -162,9 +173,9 @@ def pack(entry: Entry) -> Packed:
     tag_bytes = "\0".join(entry.tags).encode() if entry.tags else b""
     flags = _HAS_OPTIONS | _IS_ABSENT * entry.absent | _IS_COLLECTION * entry.collection
     flags |= _IS_PROVISIONAL * entry.provisional
-    if entry.outlives_fields_ms:
+    if rare := _LOCK if entry.is_lock and not entry.collection else entry.outlives_fields_ms:
         flags |= _OUTLIVES_FIELDS
-        tag_bytes = entry.outlives_fields_ms.to_bytes(_RARE_BYTES) + tag_bytes
+        tag_bytes = rare.to_bytes(_RARE_BYTES) + tag_bytes
     if entry.source_version:
         flags |= _HAS_SOURCE_VERSION
         tag_bytes = entry.source_version.to_bytes(_RARE_BYTES) + tag_bytes
@@ -201,6 +212,7 @@ def unpack(packed: Packed) -> Entry:
     stale_ms, stale_if_error_ms, load_ms, tag_bytes = _OPTIONS.unpack_from(packed, _HEADER_SIZE)
     if expires:
         expires -= max(stale_ms, stale_if_error_ms)
+    lock = is_lock(packed)
     return Entry(
         packed[_OPTIONS_END + tag_bytes :],
         version,
@@ -214,8 +226,13 @@ def unpack(packed: Packed) -> Entry:
         flags & _IS_COLLECTION > 0,
         flags & _IS_PROVISIONAL > 0,
         source_version_of(packed) if flags & _HAS_SOURCE_VERSION else 0,
-        _uint64_at(packed, _tags_start(flags) - _RARE_BYTES) if flags & _OUTLIVES_FIELDS else 0,
+        _outlives_fields_ms(packed) if flags & _OUTLIVES_FIELDS and not lock else 0,
+        lock,
     )
+
+
+def _outlives_fields_ms(packed: bytes) -> int:
+    return _uint64_at(packed, _tags_start(packed[FLAGS]) - _RARE_BYTES)
 
 
 def received(block: bytes, start: int, end: int, sent_at: int, now: int) -> Packed:
@@ -315,6 +332,18 @@ def is_provisional(packed: bytes) -> bool:
     return packed[FLAGS] & _IS_PROVISIONAL > 0
 
 
+def is_lock(packed: bytes) -> bool:
+    """Reads `Entry.is_lock` without unpacking the rest."""
+    flags = packed[FLAGS] & (_OUTLIVES_FIELDS | _IS_COLLECTION)
+    return flags == _OUTLIVES_FIELDS and _outlives_fields_ms(packed) == _LOCK
+
+
+def is_rate_limit(packed: bytes) -> bool:
+    """Whether the entry's value is the state of a rate limit. That is too short to be compressed."""
+    start = value_start(packed)
+    return len(packed) - start == _RATE_LIMIT_BYTES and packed[start:].startswith(RATE_LIMIT_MAGIC)
+
+
 def split_value(packed: Packed) -> tuple[Packed, memoryview]:
     """Returns the packed entry without its value, and a view of the value."""
     start = value_start(packed)
@@ -349,7 +378,7 @@ def is_absent(packed: bytes) -> bool:
 def freshness(packed: bytes, now: int) -> Freshness:
     """Classifies an entry that the store still serves at `now`: fresh, stale, or kept only for failed
     loads."""
-    if not packed[FLAGS] & _HAS_OPTIONS or _never_dies(packed):
+    if not packed[FLAGS] & _HAS_OPTIONS or never_dies(packed):
         return Freshness.FRESH
     expires = dead_at(packed) - _kept_ms(packed)
     if now < expires:
@@ -375,7 +404,7 @@ def ttl_of(packed: bytes, now: int) -> int:
 
 def expires_at(packed: bytes) -> int:
     """Returns `Entry.expires`."""
-    if _never_dies(packed):
+    if never_dies(packed):
         return 0
     return dead_at(packed) - (_kept_ms(packed) if packed[FLAGS] & _HAS_OPTIONS else 0)
 
@@ -417,7 +446,7 @@ def _tags_start(flags: int) -> int:
     return start + (_RARE_BYTES if flags & _OUTLIVES_FIELDS else 0)
 
 
-def _never_dies(packed: bytes) -> bool:
+def never_dies(packed: bytes) -> bool:
     return read_i64_be(packed, 0) == -1  # Unlike _NEVER, this fits a machine integer.
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from cacheservice.store.segment import HASH_BITS
+from cacheservice.store.tiers import TierBytes
 
 _POSITIONS: Final = 1 << HASH_BITS
 
@@ -16,9 +17,12 @@ class Meter:
     def __init__(self, covers: Callable[[str], bool]) -> None:
         self.covers = covers
         self.bytes = 0
+        self.protected = TierBytes()
+        """The part of `bytes` that is in protected tiers."""
         self.end = 0
         """Position in the order of hashes up to which entries are counted."""
 
-    def add(self, key: str, growth: int) -> None:
+    def add(self, key: str, growth: int, tier: int) -> None:
         if growth and self.covers(key) and (self.end == _POSITIONS or hash(key) % _POSITIONS < self.end):
             self.bytes += growth
+            self.protected.add(tier, growth)

@@ -57,6 +57,9 @@ class PartitionedStore:
     def drop(self, key: str) -> bool:
         return self._part(key).drop(key)
 
+    def use(self, key: str) -> None:
+        self._part(key).use(key)
+
     def warm(self, key: str) -> None:
         self._part(key).warm(key)
 

@@ -8,9 +8,12 @@ from librt.vecs import extend, vec
 from mypy_extensions import i16, i64, u8
 
 from cacheservice.store.slots import FIRST_SLOT, Renumbering, capacity_for
+from cacheservice.store.tiers import LOCKS, PROTECTED_TIERS
 
 QUEUES: Final = 5
-"""Number of queues. It must not exceed FIRST_SLOT."""
+"""Number of a policy's queues. One for each protected tier follows, and all must be below FIRST_SLOT."""
+_TIER_SHIFT: Final = 4
+"""The mark of a protected slot is its tier, shifted by this. A policy's own marks are lower."""
 
 
 class Queues:
@@ -28,7 +31,7 @@ class Queues:
         self.marks = vec[u8]([0] * FIRST_SLOT)
         """One byte of policy state per slot; initially the number of the queue that the slot was added to."""
         self.count = 0
-        """Number of slots in all queues."""
+        """Number of slots in all queues, except for protected ones."""
 
     def first(self, queue: int) -> int:
         """Returns the slot at the head of the queue, or 0 if the queue is empty."""
@@ -107,9 +110,59 @@ class EvictionPolicy(Queues):
 
     A policy knows neither keys, sizes nor times: the store decides when to evict, the policy picks the
     victim. This base class has one queue and ignores accesses.
+
+    It also keeps the slots of each protected tier (see tiers.py) in the order of their use. Only the methods
+    that speak of tiers or protection take such a slot, and none of them depends on the policy.
     """
 
-    __slots__ = ()
+    __slots__ = ("_counts", "protected")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.protected = 0
+        """Number of slots in the protected tiers."""
+        self._counts = [0] * (LOCKS + 1)
+
+    def tier_of(self, slot: int) -> int:
+        mark: int = self.marks[slot]
+        return mark >> _TIER_SHIFT
+
+    def count_in(self, tier: int) -> int:
+        """Returns the number of slots in a protected tier."""
+        return self._counts[tier]
+
+    def coldest_in(self, tier: int) -> int:
+        """Returns the least recently used slot of a protected tier, or 0."""
+        return self.first(_queue_of(tier))
+
+    def hottest_in(self, tier: int) -> list[int]:
+        """Like `hottest`, for any one tier."""
+        return self.last_to_first(_queue_of(tier)) if tier else self.hottest()
+
+    def hottest_in_all_tiers(self) -> list[int]:
+        if not self.protected:
+            return self.hottest()
+        return [slot for tier in range(LOCKS, -1, -1) for slot in self.hottest_in(tier)]
+
+    def add_protected(self, slot: int, tier: int, cold: bool = False) -> None:
+        end = 2 * _queue_of(tier)
+        self._insert_protected(tier, slot, self._links[end] if cold else end)
+
+    def use_protected(self, slot: int) -> None:
+        self.move_to_end(_queue_of(self.tier_of(slot)), slot)
+
+    def remove_protected(self, slot: int) -> None:
+        self.unlink(slot)
+        self._count_as_protected(self.tier_of(slot), -1)
+
+    def _insert_protected(self, tier: int, slot: int, after: int) -> None:
+        self._insert(tier << _TIER_SHIFT, slot, after)
+        self._count_as_protected(tier, 1)
+
+    def _count_as_protected(self, tier: int, change: int) -> None:
+        self.count -= change
+        self.protected += change
+        self._counts[tier] += change
 
     def add(self, slot: int, key_hash: i64) -> None:  # noqa: ARG002
         """Adds the slot of a new entry. The hash lets a policy recognise a key that it has evicted."""
@@ -146,6 +199,10 @@ class EvictionPolicy(Queues):
         """Returns a policy with the slots that `renumbering` keeps, and with their history of use."""
         copy = type(self)()
         copy.fill_from(self, renumbering)
+        for tier in PROTECTED_TIERS:
+            for slot in self.hottest_in(tier):
+                if renumbering[slot]:
+                    copy.add_protected(renumbering[slot], tier, cold=True)
         return copy
 
     def absorb(self, other: EvictionPolicy, renumbering: Renumbering) -> None:
@@ -153,7 +210,7 @@ class EvictionPolicy(Queues):
 
         Both have seen equal parts of the same load, so an entry's relative place in its queue tells its age.
         """
-        for queue in range(QUEUES):
+        for queue in range(_queue_of(LOCKS) + 1):
             own = self._counterpart(other, queue)
             followers = [own, *self.last_to_first(own)]
             followers.reverse()
@@ -162,11 +219,18 @@ class EvictionPolicy(Queues):
             for index, slot in enumerate(added):
                 follower = followers[(2 * index + 1) * len(followers) // (2 * len(added))]
                 mark: int = other.marks[slot]
-                self._insert(mark - queue + own, renumbering[slot], 2 * follower)
+                if queue < QUEUES:
+                    self._insert(mark - queue + own, renumbering[slot], 2 * follower)
+                else:
+                    self._insert_protected(other.tier_of(slot), renumbering[slot], 2 * follower)
 
     def _counterpart(self, other: EvictionPolicy, queue: int) -> int:  # noqa: ARG002
         """Returns the queue that has the role which `queue` has in the other policy."""
         return queue
+
+
+def _queue_of(tier: int) -> int:
+    return QUEUES - 1 + tier
 
 
 class FIFO(EvictionPolicy):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import count
 from math import ceil
 from typing import Final
 
@@ -10,13 +11,14 @@ from librt.vecs import vec
 from mypy_extensions import i64, u8
 
 from cacheservice.store.bounds import SLOTS_PER_STEP
-from cacheservice.store.entry import FLAGS, tags_of
+from cacheservice.store.entry import FLAGS, tags_of, version_of
 from cacheservice.store.expiry import ExpiryIndex
 from cacheservice.store.marks import Marks
 from cacheservice.store.policy import EvictionPolicy
 from cacheservice.store.slots import FIRST_SLOT, Renumbering
 from cacheservice.store.table import Table
 from cacheservice.store.tag_filter import TagFilter
+from cacheservice.store.tiers import CACHED
 
 MAX_ENTRIES = 1_280
 """Maximum number of entries in a segment; a larger one is split."""
@@ -24,6 +26,9 @@ MAX_ENTRIES = 1_280
 HASH_BITS: Final = 64
 _READ_BYTES: Final = 256
 """Size of a segment's bitmap of reads: a power of two, with a bit for each slot up to MAX_ENTRIES."""
+_SPARSE_ENTRIES: Final = 32
+_USES: Final = count(1)
+"""Numbers the uses of entries in sparse segments. Only their order matters."""
 
 
 class Segment:
@@ -35,6 +40,7 @@ class Segment:
 
     __slots__ = (
         "_cost",
+        "_last_uses",
         "_read",
         "_tag_filter",
         "bytes",
@@ -61,14 +67,21 @@ class Segment:
         self.bytes = 0
         self._cost = cost
         self._read = vec[u8]([0] * _READ_BYTES)
+        self._last_uses: dict[int, int] = {}
+        """By slot, for the cached entries that were added or used since the segment `is_sparse`."""
 
     @property
     def count(self) -> int:
-        return self.policy.count
+        return self.policy.count + self.policy.protected
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether protected entries leave so few others that their order says little about their age."""
+        return self.policy.count < min(_SPARSE_ENTRIES, self.policy.protected)
 
     @property
     def fullness(self) -> int:
-        """Number of entries for its share of the hashes.
+        """Number of cached entries for its share of the hashes.
 
         Hashes spread keys evenly, but not bytes: by bytes, a large value would evict its hot neighbours.
         """
@@ -83,10 +96,35 @@ class Segment:
 
     def count_read(self, slot: int) -> None:
         """Tells the policy that the entry was used, and notes it for `take_reads`."""
-        self.policy.use(slot)
+        self.use(slot)
         index = slot >> 3 & _READ_BYTES - 1
         bits: int = self._read[index]
         self._read[index] = bits | 1 << (slot & 7)
+
+    def use(self, slot: int) -> None:
+        policy = self.policy
+        if not policy.protected:
+            policy.use(slot)
+        elif policy.tier_of(slot):
+            policy.use_protected(slot)
+        else:
+            policy.use(slot)
+            self._note_use(slot)
+
+    def _note_use(self, slot: int) -> None:
+        if self.is_sparse:
+            self._last_uses[slot] = next(_USES)
+        elif self._last_uses:
+            self._last_uses = {}
+
+    def last_use_of_victim(self) -> tuple[int, int]:
+        """Returns what orders the victims of several segments: the last use if known, and the version."""
+        slot = self.policy.victim()
+        return self._last_uses.get(slot, 0), version_of(self.table.packed(slot))
+
+    def victim_cost(self) -> int:
+        slot = self.policy.victim()
+        return self._cost(self.table.key(slot), self.table.packed(slot))
 
     def take_reads(self) -> list[str]:
         """Returns the keys that were read since the last call, or since the slots were renumbered."""
@@ -105,21 +143,43 @@ class Segment:
         """Returns the entry without counting a use."""
         return self.table.lookup(key, key_hash)[1]
 
-    def add(self, key: str, key_hash: i64, packed: bytes, cost: int, cold: bool = False) -> None:
-        """Adds an entry for a key that the segment does not have; with `cold`, as the next to be evicted."""
+    def add(
+        self, key: str, key_hash: i64, packed: bytes, cost: int, cold: bool = False, tier: int = CACHED
+    ) -> None:
+        """Adds an entry for a key that the segment does not have; with `cold`, as the coldest of its tier."""
         slot = self.table.add(key, key_hash, packed)
-        if cold:
+        self._enqueue(slot, key_hash, tier, cold)
+        self._index(slot, packed)
+        self.bytes += cost
+
+    def move(self, slot: int, key_hash: i64, tier: int, cold: bool = False) -> None:
+        """Moves the slot's entry to another tier, where it is like one that is added."""
+        self._dequeue(slot)
+        self._enqueue(slot, key_hash, tier, cold)
+
+    def _enqueue(self, slot: int, key_hash: i64, tier: int, cold: bool) -> None:
+        if tier:
+            self.policy.add_protected(slot, tier, cold)
+        elif cold:
             self.policy.add_coldest(slot)
         else:
             self.policy.add(slot, key_hash)
-        self._index(slot, packed)
-        self.bytes += cost
+            if self.policy.protected:
+                self._note_use(slot)
+
+    def _dequeue(self, slot: int) -> None:
+        if self.policy.tier_of(slot):
+            self.policy.remove_protected(slot)
+        else:
+            self.policy.remove(slot)
+            if self._last_uses:
+                self._last_uses.pop(slot, 0)
 
     def replace(self, slot: int, replaced: bytes, packed: bytes, growth: int) -> None:
         """Replaces the slot's entry by one that costs `growth` more. Counts as a use."""
         self._unindex(slot, replaced)
         self.table.replace(slot, packed)
-        self.policy.use(slot)
+        self.use(slot)
         self._index(slot, packed)
         self.bytes += growth
 
@@ -133,7 +193,7 @@ class Segment:
 
     def remove(self, slot: int, key: str, packed: bytes) -> int:
         """Removes the slot's entry, which has this key and these bytes, and returns its cost."""
-        self.policy.remove(slot)
+        self._dequeue(slot)
         return self._release(slot, key, packed)
 
     def spare(self, recall: Callable[[str], bool], most: int) -> int:
@@ -145,16 +205,21 @@ class Segment:
             self.count_read(slot)
         return most
 
-    def evict(self) -> tuple[str, bytes, int]:
-        """Removes the least valuable entry, and returns it with its key and cost. There must be one."""
+    def victim(self) -> tuple[int, str, bytes]:
+        """Returns the least valuable cached entry, with its slot and key. There must be one."""
         slot = self.policy.victim()
-        key, packed = self.table.key(slot), self.table.packed(slot)
+        return slot, self.table.key(slot), self.table.packed(slot)
+
+    def evict(self, slot: int, key: str, packed: bytes) -> int:
+        """Like `remove`, for the `victim`."""
         self.policy.evict(slot, hash(key))
-        return key, packed, self._release(slot, key, packed)
+        if self._last_uses:
+            self._last_uses.pop(slot, 0)
+        return self._release(slot, key, packed)
 
     def hottest(self, share: float) -> list[int]:
         """Returns this share of the slots, roughly the most valuable first."""
-        return self.policy.hottest()[: ceil(self.count * share)]
+        return self.policy.hottest_in_all_tiers()[: ceil(self.count * share)]
 
     def slots_with(self, prefix: str) -> list[int]:
         """Returns the slots of the keys that begin with `prefix`."""
@@ -182,6 +247,7 @@ class Segment:
             merged.tags.add(renumbering[slot], tags_of(packed))
         merged.policy.absorb(other.policy, renumbering)
         merged.marks.absorb(other.marks, renumbering)
+        merged._last_uses.update(other._last_uses_after(renumbering))
         merged.bytes = self.bytes + other.bytes
         return merged
 
@@ -205,7 +271,11 @@ class Segment:
         marks = Marks()
         marks.absorb(source.marks, renumbering)
         self.marks = marks
+        self._last_uses = source._last_uses_after(renumbering)
         self.forget_reads()
+
+    def _last_uses_after(self, renumbering: Renumbering) -> dict[int, int]:
+        return {renumbering[slot]: use for slot, use in self._last_uses.items() if renumbering[slot]}
 
     def _release(self, slot: int, key: str, packed: bytes) -> int:
         """Removes an entry from the table and the indexes, after the policy has dropped it. Returns its

@@ -2314,6 +2314,7 @@ class EntryInfo(_message.Message):
     STALE_IF_ERROR_SECONDS_FIELD_NUMBER: _builtins.int
     HELD_BYTES_FIELD_NUMBER: _builtins.int
     ELEMENT_COUNT_FIELD_NUMBER: _builtins.int
+    IS_LOCK_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     value_bytes: _builtins.int
     version: _builtins.int
@@ -2340,6 +2341,8 @@ class EntryInfo(_message.Message):
     """
     element_count: _builtins.int
     """The number of a collection's members, fields or elements, with expired fields that no write has removed yet."""
+    is_lock: _builtins.bool
+    """Whether it was written as a lock, and so is evicted last."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -2366,10 +2369,11 @@ class EntryInfo(_message.Message):
         stale_if_error_seconds: _builtins.float = ...,
         held_bytes: _builtins.int = ...,
         element_count: _builtins.int = ...,
+        is_lock: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "piece", b"piece", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "absent", b"absent", "age_seconds", b"age_seconds", "collection", b"collection", "element_count", b"element_count", "expired_seconds", b"expired_seconds", "held_bytes", b"held_bytes", "key", b"key", "load_seconds", b"load_seconds", "piece", b"piece", "pieces_token", b"pieces_token", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value", "value_bytes", b"value_bytes", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "absent", b"absent", "age_seconds", b"age_seconds", "collection", b"collection", "element_count", b"element_count", "expired_seconds", b"expired_seconds", "held_bytes", b"held_bytes", "is_lock", b"is_lock", "key", b"key", "load_seconds", b"load_seconds", "piece", b"piece", "pieces_token", b"pieces_token", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value", "value_bytes", b"value_bytes", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
     _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015

@@ -6,6 +6,9 @@ fill the store meanwhile, and evict others' entries.
 
 So once the excess is a quarter of the quota, each write first evicts among the keys that were written last.
 That always suffices, because these include the writes that went beyond the quarter.
+
+Protected entries have the same shares of a quota as of the store (store/tiers.py). Within them, they are not
+evicted for the quota. What exceeds them goes first, because ranks in different tiers cannot be compared.
 """
 
 from __future__ import annotations
@@ -18,9 +21,12 @@ from cacheservice.clock import Clock
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.store import Store
 from cacheservice.store.meter import Meter
+from cacheservice.store.tiers import CACHED, PROTECTED_TIERS, TierBytes
 
 RECENT_KEYS: Final = 1_024
 """Number of keys among which a write chooses its victims. A transaction's own keys come on top."""
+EVICTION_ORDER: Final = [*PROTECTED_TIERS, CACHED]
+"""The order in which tiers give up their excess."""
 
 
 class QuotaLedger:
@@ -91,6 +97,25 @@ class QuotaLedger:
         """Bytes in the partitions that never evict."""
         return _total(self._kept)
 
+    def held_in(self, tier: int) -> int:
+        """Returns the evictable bytes in a tier."""
+        protected = self._protected()
+        return protected.of(tier) if tier else self.evictable - protected.total
+
+    def excess_in(self, tier: int, allowed: int) -> int:
+        """Returns the bytes that a tier has to give up, if all evictable entries may take `allowed`."""
+        protected, excess = self._protected(), self.evictable - allowed
+        if tier:
+            return min(excess, -protected.room(tier, allowed))
+        return excess + sum([min(0, protected.room(each, allowed)) for each in PROTECTED_TIERS])
+
+    def _protected(self) -> TierBytes:
+        total = TierBytes()
+        for meter in self._evictable:
+            for tier in PROTECTED_TIERS:
+                total.add(tier, meter.protected.of(tier))
+        return total
+
     def before_write(self, part: Store, key: str) -> None:
         """Calls `trim` for an entry that does not count yet, since it may only be moving from another key."""
         if part.evicts:
@@ -112,7 +137,9 @@ class QuotaLedger:
                 # Ranking is costly, so the colder half also makes room for the next writes.
                 if self.evictable <= (allowed if 2 * row < len(victims) else most):
                     break
-                self.evict(self._recent.pop(key), key)
+                part = self._recent.pop(key)
+                if (tier := part.tier_of(key)) == CACHED or self.excess_in(tier, allowed) > 0:
+                    self.evict(part, key)
         while len(self._recent) > RECENT_KEYS:
             self._recent.popitem(last=False)
 
@@ -121,7 +148,7 @@ class QuotaLedger:
         self._evicted[self.application] += 1
 
     def _victims(self) -> list[str]:
-        """Returns the recent keys that have entries: the expired, then the coldest, the journaled last."""
+        """Returns the recent keys with entries: the expired, the protected, the coldest, the journaled."""
         rows = [(key, part) for key, part in self._recent.items() if part.peek(key, -1) is not None]
         self._recent = OrderedDict(rows)
         for key, part in rows:
@@ -131,7 +158,12 @@ class QuotaLedger:
             ranks.update(each.ranks([key for key, part in rows if part is each]))
         now = self._clock.now_ms()
         order = {
-            key: (part.peek(key, now) is not None, self._namespaces.of(key).is_retained, -ranks[key])
+            key: (
+                part.peek(key, now) is not None,
+                self._namespaces.of(key).is_retained,
+                EVICTION_ORDER.index(part.tier_of(key)),
+                -ranks[key],
+            )
             for key, part in rows
         }
         return sorted(order, key=lambda key: order[key])

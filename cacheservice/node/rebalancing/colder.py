@@ -36,7 +36,7 @@ def colder_below(shard: Shard, key: str) -> int:
 
 def oldest_in_use(shard: Shard, key: str) -> int:
     """Returns the lowest version in a sample of the hotter half of the key's partition, or 0."""
-    _, found = next(shard.part(key).walk(0, 0.0, 0.5))
+    found = next(shard.part(key).walk_cached(0, 0.0, 0.5))
     return min([version_of(packed) for _, packed in found], default=0)
 
 
@@ -52,8 +52,8 @@ def displace_colder(shard: Shard, key: str, size: int, below: int, is_primary: C
     found_bytes = idle = 0
     # Each search starts elsewhere, so that all segments contribute.
     start, begin = shard.random.getrandbits(64), 1 / HOT_DIVISOR
-    segments = chain(part.walk(start, begin), part.walk(0, begin))
-    for _, found in islice(segments, MAX_SEGMENTS + size // BYTES_PER_SEGMENT):
+    segments = chain(part.walk_cached(start, begin, 1.0), part.walk_cached(0, begin, 1.0))
+    for found in islice(segments, MAX_SEGMENTS + size // BYTES_PER_SEGMENT):
         idle += 1
         for rank, (other, packed) in reversed(list(enumerate(found))):
             if version_of(packed) >= below:

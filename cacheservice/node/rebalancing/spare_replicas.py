@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 
 from cacheservice.node.shard.shard import Shard
+from cacheservice.store.tiers import CACHED
 
 DROP_DIVISOR = 4
 """Divisor for the share of a segment's spare replicas that one search takes: the coldest quarter.
@@ -40,6 +41,8 @@ few were left in every segment, searches would pause, and entries would be lost 
 
 class SpareReplicas:
     """Drops spare replicas, the coldest first: entries that their primary, another node, also holds.
+
+    It leaves protected entries alone, which nothing could load again after a failover.
 
     While a node is away, the others cannot hold every entry twice. The only copy of an entry that is read is
     worth more than the second copy of another, because reads go to the primary.
@@ -127,7 +130,7 @@ class SpareReplicas:
     def _search(self, namespace: str) -> int:
         """Finds spare replicas in the partition's next segment; returns the number of entries examined."""
         part = self._shard.store.parts[namespace]
-        position, found = next(part.ranked_keys_around(self._positions.get(namespace, 0)))
+        position, found = next(part.ranked_keys_around(self._positions.get(namespace, 0), CACHED))
         self._positions[namespace] = position
         spare = [key for key in found if self._is_spare(key)]
         count = max(-(-len(spare) // DROP_DIVISOR), len(found) // SCANNED_PER_ENTRY)

@@ -475,7 +475,11 @@ class Replica:
         # Even if the change is refused, a restore must not bring back an older entry of the key.
         self._shard.tombstones.written(key, change.version)
         is_primary = self._is_next_primary(key)
-        if not is_primary and self._spare_replicas.are_refused(key):
+        if (
+            not is_primary
+            and self._spare_replicas.are_refused(key)
+            and not merging.is_protected(shard, change)
+        ):
             return 0
         size = len(packed) + contents_in((change,))
         self._make_room(key, size, is_hot=not if_room)

@@ -111,9 +111,11 @@ def _has_range_tombstones(shard: Shard) -> bool:
 def accept_handoff(shard: Shard, change: Change, *, if_room: bool, cold: bool = False) -> int:
     """Merges a change from a handoff, like `merge`. With `if_room`, returns 0 instead of evicting.
 
-    A declined entry leaves no older one, unless it is journaled, and so is offered again.
+    An entry that will be protected evicts in any case. A declined entry leaves no older one, unless it is
+    journaled, and so is offered again.
     """
-    packed = change.packed if if_room and shard.part(change.key).evicts else None
+    may_decline = if_room and shard.part(change.key).evicts and not is_protected(shard, change)
+    packed = change.packed if may_decline else None
     if packed is not None and not shard.store.has_room(change.key, len(packed) + contents_bytes(packed)):
         if (
             0 < shard.stored_version(change.key) < change.version
@@ -123,6 +125,12 @@ def accept_handoff(shard: Shard, change: Change, *, if_room: bool, cold: bool = 
         shard.outdate_on_disk(change.key)
         return 0
     return merge(shard, change, cold=cold)
+
+
+def is_protected(shard: Shard, change: Change) -> bool:
+    """Whether the change has an entry that this node would evict last; see store/tiers.py."""
+    packed = change.packed
+    return packed is not None and shard.part(change.key).would_protect(change.key, packed)
 
 
 def reject(shard: Shard, key: str, version: int) -> int:

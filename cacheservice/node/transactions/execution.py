@@ -121,6 +121,9 @@ def _commit(
     """Stores the staged writes. Returns a change for every key; replicas confirm the unchanged ones."""
     staged, now, version = keyspace.staged, keyspace.now, shard.next_version()
     missed = _stage_deletions(shard, operation, keyspace)
+    for key in operation.writes:
+        if key not in staged:  # Storing an entry counts as a use, and so has reading one of the other keys.
+            shard.store.use(key)
     entries = {
         key: _packed(shard, key, item, version, keyspace)
         for key, item in staged.items()

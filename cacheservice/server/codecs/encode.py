@@ -340,6 +340,8 @@ def add_entry(
         info.stale_if_error_seconds = entry.stale_if_error_ms / 1_000
         info.load_seconds = load_ms / 1_000
         info.absent = entry.absent
+    if entry.is_lock:
+        info.is_lock = True
     if 0 < entry.expires <= now:
         info.expired_seconds = max(1, now - entry.expires) / 1_000
 

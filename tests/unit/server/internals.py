@@ -78,7 +78,7 @@ def has_dropped_events(server: NodeServer) -> bool:
 def evict_entries(server: NodeServer, prefix: str) -> None:
     """Evicts up to 100 entries from the part of the store that holds the prefix."""
     part = server._node.shard.part(prefix)
-    part._make_room(part.limit, part._segments[0], 100)
+    part._make_room(part.limit, 0, 100)
 
 
 def drop_export_pins(server: NodeServer, key: str) -> None:

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from cacheservice.errors import EntryTooLarge, Overloaded
+from cacheservice.errors import EntryTooLarge
 from cacheservice.store import POLICIES, Entry, Packed, Store, cost_of_one, pack, unpack
 from cacheservice.store import store as store_module
 from cacheservice.store.bounds import (
@@ -26,19 +26,11 @@ from cacheservice.store.expiry import TICK_MS
 from cacheservice.store.segment import HASH_BITS, MAX_ENTRIES
 from cacheservice.store.slots import MAX_SLOTS
 from cacheservice.store.table import LONGEST_KEY_BYTES
-from tests.unit.store.books import SMALL_SEGMENT, check_books, places
+from tests.unit.store.books import SMALL_SEGMENT, check_books, maintain, places
 from tests.unit.store.naive import key_at
 from tests.unit.store.sweeping import invalidate_prefix, invalidate_tag
 
 PLAIN = pack(Entry(b"", 1, 0))
-
-
-def maintain(store: Store, now: int) -> int:
-    """Runs it dry; tells how many slices that took."""
-    slices = 0
-    while store.maintain(now):
-        slices += 1
-    return slices
 
 
 @pytest.fixture
@@ -359,32 +351,29 @@ def test_small_writes_after_a_huge_one_share_what_it_left_to_evict() -> None:
 
 @pytest.mark.usefixtures("most_in_a_segment")
 @pytest.mark.parametrize("policy", sorted(POLICIES))
-def test_the_overdraft_is_bounded_for_any_number_of_huge_entries(
+def test_the_overdraft_is_bounded_and_no_huge_entry_is_refused(
     monkeypatch: pytest.MonkeyPatch, policy: str
 ) -> None:
     monkeypatch.setattr(store_module, "MAX_EVICTIONS", 20)
-    monkeypatch.setattr(store_module, "MAX_URGENT_EVICTIONS", 20)
     monkeypatch.setattr(store_module, "MAX_OVERDRAFT", 100_000)
     store = Store(400_000, policy)
     random = Random(8)
-    most = refused = 0
+    most = 0
     for number in range(3_000):
         key, evictions = f"key{random.randrange(4_000)}", store.stats.evictions
         size = random.randrange(200_000) if number % 100 > 95 else random.randrange(100)
         packed = pack(Entry(bytes(size), 1, 0))
-        try:
-            store.set(key, packed)
-        except Overloaded:
-            refused += 1
-            assert store.peek(key, 0) != packed
-        assert store.stats.evictions - evictions <= 20
+        before = store.bytes
+        store.set(key, packed)
+        assert store.peek(key, 0) == packed
+        if before <= store.max_bytes + 50_000:
+            assert store.stats.evictions - evictions <= 20
         most = max(most, store.bytes - store.max_bytes)
         if number % 500 == 499:
             check_books(store)
             maintain(store, 0)
             assert store.bytes <= store.max_bytes
     assert 0 < most <= 50_000 + 200_000, "an eighth of the bound, and the largest entry"
-    assert refused > 0
 
 
 @pytest.mark.slow

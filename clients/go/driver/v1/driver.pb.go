@@ -4478,7 +4478,9 @@ type EntryInfo struct {
 	// for a caller that may not read all keys.
 	HeldBytes uint64 `protobuf:"varint,105,opt,name=held_bytes,json=heldBytes,proto3" json:"held_bytes,omitempty"`
 	// The number of a collection's members, fields or elements, with expired fields that no write has removed yet.
-	ElementCount  uint32 `protobuf:"varint,106,opt,name=element_count,json=elementCount,proto3" json:"element_count,omitempty"`
+	ElementCount uint32 `protobuf:"varint,106,opt,name=element_count,json=elementCount,proto3" json:"element_count,omitempty"`
+	// Whether it was written as a lock, and so is evicted last.
+	IsLock        bool `protobuf:"varint,107,opt,name=is_lock,json=isLock,proto3" json:"is_lock,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4630,6 +4632,13 @@ func (x *EntryInfo) GetElementCount() uint32 {
 		return x.ElementCount
 	}
 	return 0
+}
+
+func (x *EntryInfo) GetIsLock() bool {
+	if x != nil {
+		return x.IsLock
+	}
+	return false
 }
 
 // Extends cacheservice.v1.ScanResponse.
@@ -7506,7 +7515,7 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x15StrictNamespacesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01B\a\n" +
-	"\x05event\"\xcd\x04\n" +
+	"\x05event\"\xe6\x04\n" +
 	"\tEntryInfo\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vvalue_bytes\x18\x02 \x01(\x04R\n" +
@@ -7531,7 +7540,8 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x16stale_if_error_seconds\x18h \x01(\x01R\x13staleIfErrorSeconds\x12\x1d\n" +
 	"\n" +
 	"held_bytes\x18i \x01(\x04R\theldBytes\x12#\n" +
-	"\relement_count\x18j \x01(\rR\felementCountB\b\n" +
+	"\relement_count\x18j \x01(\rR\felementCount\x12\x17\n" +
+	"\ais_lock\x18k \x01(\bR\x06isLockB\b\n" +
 	"\x06_value\"\xb7\x01\n" +
 	"\fScanResponse\x12;\n" +
 	"\aentries\x18\x01 \x03(\v2!.cacheservice.driver.v1.EntryInfoR\aentries\x12&\n" +

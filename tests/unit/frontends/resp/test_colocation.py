@@ -117,7 +117,10 @@ async def test_the_status_tells_which_database_has_lost_entries_without_a_time_t
     namespaces = {"@db1": COLOCATED, "@db3": COLOCATED}
     async with redis_cluster(1, max_memory="4MiB", namespaces=namespaces) as cluster:
         redis = await cluster.connect("n1")
-        await redis.pipeline("SET spread 1", "SELECT 3", "RPUSH jobs 1", "SELECT 1")
+        await redis.pipeline("SET spread 1", "SELECT 3", f"RPUSH jobs {'x' * 100_000}")
+        for number in range(25):  # These exceed the share of what is evicted last.
+            await redis(f"SET result:{number} {'x' * 100_000}")
+        await redis("SELECT 1")
         for number in range(60):
             await redis(f"SETEX chart:{number} 3600 {'x' * 100_000}")
         assert (await redis.pipeline("SELECT 3", "LLEN jobs"))[-1] == 0

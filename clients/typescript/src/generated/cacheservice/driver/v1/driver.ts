@@ -505,6 +505,7 @@ export interface EntryInfo {
   staleIfErrorSeconds: number;
   heldBytes: bigint;
   elementCount: number;
+  isLock: boolean;
 }
 
 export interface ScanResponse {
@@ -6116,6 +6117,7 @@ function createBaseEntryInfo(): EntryInfo {
     staleIfErrorSeconds: 0,
     heldBytes: 0n,
     elementCount: 0,
+    isLock: false,
   };
 }
 
@@ -6180,6 +6182,9 @@ export const EntryInfo: MessageFns<EntryInfo> = {
     }
     if (message.elementCount !== 0) {
       writer.uint32(848).uint32(message.elementCount);
+    }
+    if (message.isLock !== false) {
+      writer.uint32(856).bool(message.isLock);
     }
     return writer;
   },
@@ -6333,6 +6338,14 @@ export const EntryInfo: MessageFns<EntryInfo> = {
             message.elementCount = reader.uint32();
             continue;
           }
+          case 107: {
+            if (tag !== 856) {
+              break;
+            }
+
+            message.isLock = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -6369,6 +6382,7 @@ export const EntryInfo: MessageFns<EntryInfo> = {
     message.staleIfErrorSeconds = object.staleIfErrorSeconds ?? 0;
     message.heldBytes = (object.heldBytes !== undefined && object.heldBytes !== null) ? BigInt(object.heldBytes) : 0n;
     message.elementCount = object.elementCount ?? 0;
+    message.isLock = object.isLock ?? false;
     return message;
   },
 };

@@ -1,0 +1,78 @@
+"""Tiers: which entries are evicted last because nothing can load them again, and how much they may take.
+
+An entry in a tier above CACHED is *protected*: the eviction policy does not see it. If a tier exceeds its
+share, the least recently used entries are *demoted* to CACHED, where they compete like any other. One that
+the policy picks as a victim returns to its tier if there is room again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from cacheservice.keys import is_in_database_0
+from cacheservice.store.entry import is_lock, is_rate_limit, never_dies
+
+CACHED: Final = 0
+RATE_LIMITS: Final = 1
+PERMANENT: Final = 2
+"""Entries without a time to live where Redis's clients keep such things as jobs; see `tier_for`."""
+LOCKS: Final = 3
+PROTECTED_TIERS: Final = [RATE_LIMITS, PERMANENT, LOCKS]
+"""In the order in which they give way to each other."""
+
+PROTECTED_PART: Final = 2
+"""Protected entries take at most one part in so many of the memory."""
+RATE_LIMIT_PART: Final = 4
+"""The same for rate limits alone, which anybody can create who can call an application."""
+LOCK_PART: Final = 8
+"""The same for locks alone, so that they cannot take the place of all jobs."""
+
+
+class TierBytes:
+    """The bytes of protected entries, in a store or under a quota. `limit` is the memory of that."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._bytes = [0] * (LOCKS + 1)
+
+    def of(self, tier: int) -> int:
+        """Returns the bytes in a protected tier."""
+        return self._bytes[tier]
+
+    def add(self, tier: int, growth: int) -> None:
+        if tier:
+            self._bytes[tier] += growth
+            self.total += growth
+
+    def share(self, tier: int, limit: int) -> int:
+        """Returns the bytes that a protected tier may take, of what the higher ones leave."""
+        if tier == LOCKS:
+            return limit // LOCK_PART
+        left = limit // PROTECTED_PART - min(self._bytes[LOCKS], limit // LOCK_PART)
+        if tier == PERMANENT:
+            return left
+        return max(0, min(limit // RATE_LIMIT_PART, left - self._bytes[PERMANENT]))
+
+    def room(self, tier: int, limit: int) -> int:
+        """Returns the bytes that are left of a protected tier's share; negative if it takes more."""
+        return self.share(tier, limit) - self._bytes[tier]
+
+    def overfull(self, limit: int) -> int:
+        """Returns the lowest tier that exceeds its share; CACHED if none does."""
+        for tier in range(RATE_LIMITS, LOCKS + 1):
+            if self.room(tier, limit) < 0:
+                return tier
+        return CACHED
+
+
+def tier_for(key: str, packed: bytes, is_colocated: Callable[[str], bool] | None) -> int:
+    """Returns the tier that an entry belongs in while that has room.
+
+    Database 0 also has the keys of all other clients, so only its colocated keys can be PERMANENT.
+    """
+    if is_lock(packed):
+        return LOCKS
+    if never_dies(packed) and (not is_in_database_0(key) or (is_colocated is not None and is_colocated(key))):
+        return PERMANENT
+    return RATE_LIMITS if is_rate_limit(packed) else CACHED

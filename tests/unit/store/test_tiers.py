@@ -1,0 +1,223 @@
+"""What cannot be loaded again is evicted last, within its share."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from cacheservice.clock import ManualClock
+from cacheservice.node.memory.quotas import Quota, Quotas, QuotaUsage
+from cacheservice.node.operations import RateLimit
+from cacheservice.node.rate_limits import take_tokens
+from cacheservice.store import POLICIES, Entry, Store, pack
+from cacheservice.store import store as store_module
+from cacheservice.store.account import MemoryAccount
+from cacheservice.store.meter import Meter
+from cacheservice.store.tiers import CACHED, LOCKS, PERMANENT, PROTECTED_TIERS, RATE_LIMITS, tier_for
+from tests.unit.store.books import check_books, maintain
+
+SIZE = 100_000
+LATER = 10**9
+each_policy = pytest.mark.parametrize("policy", sorted(POLICIES))
+
+
+def bucket() -> bytes:
+    _, taken = take_tokens(RateLimit("k", 5, 1_000, 5), None)
+    assert taken is not None
+    return taken.value
+
+
+PAGE = pack(Entry(bytes(1_000), 1, 0, LATER))
+JOB = pack(Entry(bytes(100), 1, 0))
+LOCK = pack(Entry(b"holder", 1, 0, LATER, is_lock=True))
+LIMIT = pack(Entry(bucket(), 1, 0, LATER))
+
+
+@pytest.fixture(autouse=True)
+def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "MAX_ENTRIES", 128)
+
+
+def fill(store: Store, prefix: str, packed: bytes, size: float) -> list[str]:
+    """Writes entries of about `size` bytes in all, and returns their keys."""
+    keys = [f"{prefix}{number:05}" for number in range(int(size / store.cost(f"{prefix}00000", packed)))]
+    for key in keys:
+        store.set(key, packed)
+    return keys
+
+
+def fill_each_tier(store: Store, size: float) -> set[str]:
+    kinds = {"@db1:job": JOB, "lock": LOCK, "limit": LIMIT}
+    return {key for prefix, packed in kinds.items() for key in fill(store, prefix, packed, size)}
+
+
+@pytest.mark.parametrize(
+    ("key", "packed", "tier"),
+    [
+        ("a", LOCK, LOCKS),
+        ("a", LIMIT, RATE_LIMITS),
+        ("a", pack(Entry(bucket(), 2, 0, LATER, source_version=1)), RATE_LIMITS),
+        ("a", pack(Entry(bytes(len(bucket())), 1, 0, LATER)), CACHED),
+        ("a", JOB, CACHED),
+        ("colocated:a", JOB, PERMANENT),
+        ("colocated:a", PAGE, CACHED),
+        ("@db1:a", JOB, PERMANENT),
+        ("@db1:a", PAGE, CACHED),
+    ],
+    ids=range(9),
+)
+def test_the_tier_follows_from_key_and_entry(key: str, packed: bytes, tier: int) -> None:
+    assert tier_for(key, packed, lambda key: key.startswith("colocated:")) == tier
+
+
+@each_policy
+def test_pages_evict_no_protected_entry_even_if_they_are_read(policy: str) -> None:
+    store = Store(SIZE, policy)
+    protected = fill_each_tier(store, SIZE / 10)
+    for number in range(300):
+        store.set(f"page{number}", PAGE)
+        store.get_many([f"page{number}"] * 3, 0)
+    store.set("large", pack(Entry(bytes(SIZE // 2), 1, 0, LATER)))
+    maintain(store, 0)
+    assert protected <= set(store)
+    assert store.bytes <= SIZE
+    check_books(store)
+
+
+@each_policy
+@pytest.mark.parametrize("packed", [LIMIT, LOCK], ids=["rate limits", "locks"])
+def test_a_flood_takes_neither_the_jobs_nor_the_pages_in_use(policy: str, packed: bytes) -> None:
+    store = Store(SIZE, policy)
+    jobs, pages = fill(store, "@db1:job", JOB, SIZE / 3), fill(store, "page", PAGE, SIZE / 5)
+    for step in range(30):
+        fill(store, f"flood{step}:", packed, SIZE / 20)
+        for page in pages * 2:
+            if store.get(page, 0) is None:
+                assert policy == "fifo"
+                store.set(page, PAGE)
+    assert set(jobs) <= set(store)
+    assert store.protected.total <= SIZE // 2
+
+
+@each_policy
+def test_entries_without_a_time_to_live_displace_rate_limits_but_no_locks(policy: str) -> None:
+    store = Store(SIZE, policy)
+    locks, _ = fill(store, "lock", LOCK, SIZE / 10), fill(store, "limit", LIMIT, SIZE / 10)
+    jobs = fill(store, "@db1:job", JOB, 2 * SIZE)
+    assert store.protected.of(RATE_LIMITS) == 0
+    assert {*locks, *jobs[-50:]} <= set(store)
+
+
+@pytest.mark.parametrize("packed", [JOB, LOCK, LIMIT], ids=["jobs", "locks", "rate limits"])
+def test_nothing_is_evicted_while_memory_is_free(packed: bytes) -> None:
+    store = Store(SIZE)
+    keys = fill(store, "@db1:", packed, SIZE)
+    maintain(store, 0)
+    assert set(store) == set(keys)
+
+
+@each_policy
+def test_demoted_entries_are_protected_again_once_there_is_room(policy: str) -> None:
+    store = Store(SIZE, policy)
+    jobs = fill(store, "@db1:job", JOB, SIZE * 0.8)
+    demoted = {key for key in jobs if store.tier_of(key) == CACHED}
+    assert demoted
+    store.pop_many([key for key in jobs if key not in demoted])
+    fill(store, "page", PAGE, 3 * SIZE)
+    assert demoted <= set(store)
+
+
+def test_a_value_that_needs_the_memory_of_protected_entries_takes_rate_limits_first() -> None:
+    store = Store(SIZE)
+    jobs, _ = fill(store, "@db1:job", JOB, SIZE / 10), fill(store, "limit", LIMIT, SIZE / 4)
+    store.set("large", pack(Entry(bytes(SIZE * 8 // 10), 1, 0, LATER)))
+    assert {*jobs, "large"} <= set(store)
+    check_books(store)
+
+
+def test_lent_memory_is_taken_back_from_pages() -> None:
+    shared, own = Store(SIZE), Store(SIZE)
+    own.evicts = False
+    account = MemoryAccount([shared, own], shared)
+    account.withhold(-SIZE)
+    protected = fill_each_tier(shared, SIZE / 10)
+    fill(shared, "page", PAGE, 3 * SIZE)
+    assert shared.bytes > 2 * SIZE
+    fill(own, "session", PAGE, SIZE * 0.7)
+    account.withhold(0)
+    maintain(shared, 0)
+    assert shared.bytes < 1.1 * SIZE
+    assert protected <= set(shared)
+
+
+def with_quota(store: Store) -> tuple[Quotas, QuotaUsage]:
+    usage = QuotaUsage()
+    quotas = Quotas(store, ManualClock(), lambda: [Quota("shop", ("",), SIZE)], Counter(), usage)
+    list(quotas.enforce())
+    return quotas, usage
+
+
+@each_policy
+@pytest.mark.parametrize("in_background", [True, False])
+def test_a_quota_evicts_pages_first(policy: str, in_background: bool) -> None:
+    store = Store(100 * SIZE, policy)
+    quotas, usage = with_quota(store)
+    [ledger], protected = usage.ledgers, []
+    for number in range(400):
+        writes = {f"page{number}": PAGE}
+        if number % 8 == 0:
+            writes |= {f"@db1:job{number}": JOB, f"lock{number}": LOCK, f"limit{number}": LIMIT}
+            protected += list(writes)[1:]
+        for key, packed in writes.items():
+            ledger.before_write(store, key)
+            store.set(key, packed)
+        if in_background and number % 10 == 9:
+            list(quotas.enforce())
+    assert set(protected) <= set(store)
+    assert store.bytes <= SIZE * 1.25 + 2 * len(PAGE)
+
+
+def test_a_flood_of_rate_limits_takes_neither_the_jobs_nor_the_pages_of_a_quota() -> None:
+    store = Store(100 * SIZE)
+    quotas, _ = with_quota(store)
+    others = fill(store, "@db1:job", JOB, SIZE / 3) + fill(store, "page", PAGE, SIZE / 3)
+    for step in range(5):
+        fill(store, f"limit{step}:", LIMIT, SIZE / 2)
+        list(quotas.enforce())
+    assert set(others) <= set(store)
+    assert 0.9 * SIZE < store.bytes <= SIZE + len(PAGE)
+
+
+@pytest.mark.slow
+@each_policy
+def test_the_books_and_the_shares_hold_whatever_is_written(policy: str) -> None:
+    random, store, meter = Random(policy), Store(SIZE, policy), Meter(lambda _key: True)
+    list(store.attach(meter))
+    for step in range(6_000):
+        key = f"@db1:{random.randrange(1_500)}"
+        if step % 1_500 < 700:
+            packed = random.choice([JOB, LOCK, LIMIT, LIMIT])
+        else:
+            packed = pack(Entry(bytes(random.choice([9, 900, 900, 9_000])), step, 0, LATER))
+        action = random.randrange(10)
+        if action < 7:
+            store.set(key, packed, cold=action == 0)
+            assert store.peek(key, 0) == packed
+        elif action == 7:
+            store.use(key)
+        else:
+            store.delete(key)
+        if step % 100 == 0:
+            store.limit = random.choice([SIZE, SIZE, SIZE // 2])
+            maintain(store, 0)
+            list(store.compact())
+            check_books(store)
+            assert store.bytes == meter.bytes <= store.limit
+            assert all(meter.protected.of(tier) == store.protected.of(tier) for tier in PROTECTED_TIERS)
+            assert store.protected.total <= store.limit // 2
+            assert all(
+                store.tier_of(key) in (CACHED, tier_for(key, store.peek(key, 0) or b"", None))
+                for key in store
+            )
