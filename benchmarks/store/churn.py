@@ -132,9 +132,8 @@ class Ours(Valkey):
 
     def lock(self, names: Sequence[str]) -> None:
         async def hold(name: str) -> None:
-            lock = self._client.lock(name)
-            await lock.acquire()
-            await lock.release()  # Unlike `async with`, this accepts that the lock was evicted.
+            async with self._client.lock(name):
+                pass
 
         async def hold_all() -> None:
             await asyncio.gather(*map(hold, names))
