@@ -272,3 +272,18 @@ def test_a_hash_whose_fields_have_all_expired_counts_as_expired_and_replaces_not
 def test_a_backup_with_the_earlier_field_numbers_is_refused(version: int) -> None:
     with pytest.raises(UnusableBackup, match="its format is not"):
         BackupReader(io.BytesIO(b"cacheservice backup %d\n" % version))
+
+
+def test_restored_locks_rate_limits_and_jobs_are_evicted_last(
+    single: ProcessCluster, cache: SyncClient, tmp_path: Path
+) -> None:
+    path, keys = tmp_path / "backup", ["lock:report", "limit:ada", "@db15:job"]
+    with cache.lock("lock:report", ttl=600):
+        cache.rate_limit("limit:ada", 1, 3_600)
+        cache.set("@db15:job", b"send")
+        assert invoke("backup", path, cluster=single).exit_code == 0
+    cache.delete_many(keys)
+    restored(path, single)
+    for number in range(50):
+        cache.set(f"page:{number}", bytes(500_000), ttl=600)
+    assert list(cache.get_many([*keys, "page:0"])) == keys
