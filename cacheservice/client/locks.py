@@ -76,7 +76,12 @@ class Claim:
     """One acquisition of a lock, until its release. Lock and SyncLock run its steps, one at a time."""
 
     def __init__(
-        self, key: str, ttl: float, wait: float, label: bytes = b"", kind: LockKind = LOCK_KIND_EXCLUSIVE
+        self,
+        key: str,
+        ttl: float,
+        wait: float,
+        label: bytes = b"",
+        kind: LockKind.ValueType = LOCK_KIND_EXCLUSIVE,
     ) -> None:
         self.token = 0
         self.is_lost = False
@@ -257,7 +262,7 @@ class BaseLock:
         if on_lost is not None and (not callable(on_lost) or iscoroutinefunction(on_lost)):
             raise TypeError("on_lost must be a function that is not async")
         self._on_lost = on_lost
-        self.kind: LockKind = LOCK_KIND_EXCLUSIVE
+        self.kind: LockKind.ValueType = LOCK_KIND_EXCLUSIVE
         self._claim: Claim | None = None
 
     @property
