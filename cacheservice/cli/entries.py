@@ -9,6 +9,7 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -32,12 +33,13 @@ from cacheservice.cli.output import (
 from cacheservice.cli.redis_hints import pattern_hint
 from cacheservice.cli.values import Collection, cell_text, expand, read_collection, terminal_text, value_json
 from cacheservice.client import Client, EntryInfo, Invalidated, Lookup, Outcome, SetResult
+from cacheservice.client.flushing import send_flush
 from cacheservice.driver.v1.driver_pb2 import WatchRequest, WatchResponse
 from cacheservice.errors import CacheServiceError, InvalidArgument, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_FLUSH_SECONDS
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.util.units import format_duration
-from cacheservice.v1.admin_pb2 import FlushRequest, StatsRequest, StatsResponse
+from cacheservice.v1.admin_pb2 import FlushRequest, FlushResponse, StatsRequest, StatsResponse
 from cacheservice.v1.cache_pb2 import Gap
 from cacheservice.wire.status import from_call
 
@@ -335,13 +337,18 @@ def flush(
         typer.Option("--cluster-id", help="The cluster's id, as a confirmation. `ping` shows it."),
     ] = None,
     over: Over = None,
+    all_namespaces: Annotated[
+        bool,
+        typer.Option("--all-namespaces", help="Also remove journaled, strict and noeviction namespaces."),
+    ] = False,
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
-    """Remove all entries on all nodes. The exit code is 1 if a node could not be reached.
+    """Empty the cache on all nodes. The exit code is 1 if a node could not be reached.
 
-    Namespaces that are replicated to other regions are emptied there too. Without --over, it first says how
-    many reads a second will go to the database. Without --cluster-id, it removes nothing.
+    It spares journaled, strict and noeviction namespaces, and fails if there are no others. Namespaces that
+    are replicated to other regions are emptied there too. Without --over, it first says how many reads a
+    second will go to the database. Without --cluster-id, it removes nothing.
     """
     if over is None and (rate := round(run(_hits_per_second(split_targets(target))))):
         print(
@@ -349,25 +356,28 @@ def flush(
             "database, until their keys are loaded again. To spread the loads, add --over 10m.",
             file=sys.stderr,
         )
-    if cluster_id is None:
+    if not cluster_id:
         fail(
             "nothing was removed. Confirm with --cluster-id and the id that `cacheservice ping` shows.",
             code=2,
         )
 
-    async def work() -> Invalidated:
+    async def work() -> FlushResponse:
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
-            request = FlushRequest(cluster_id=cluster_id, over_seconds=over or 0)
-            response = await client.nodes.call(
-                lambda node, timeout: node.admin.Flush(request, timeout=timeout), idempotent=True
+            request = FlushRequest(
+                cluster_id=cluster_id, over_seconds=over or 0, all_namespaces=all_namespaces
             )
-            return Invalidated(response.removed, tuple(response.unreachable))
+            return await client.nodes.call(partial(send_flush, request, client.nodes.time), idempotent=True)
 
-    done = run(work())
+    response = run(work())
+    done, spared = Invalidated(response.removed, tuple(response.unreachable)), list(response.spared)
+    if spared and not json:
+        names = ", ".join(printable(name) or "all without settings of their own" for name in spared)
+        print(f"spared the journaled, strict and noeviction namespaces: {names}")
     if over or json or done.unreachable:
-        _print_removed(done, over, json)
+        _print_removed(done, over, json, spared=spared)
     else:  # Large nodes respond before they have counted their entries.
-        print(f"removed all entries (at least {done.removed:,})")
+        print(f"removed all {'other ' if spared else ''}entries (at least {done.removed:,})")
 
 
 async def _hits_per_second(targets: list[str]) -> float:
@@ -458,9 +468,9 @@ def _exit_if_unreachable(unreachable: Sequence[str]) -> None:
         raise typer.Exit(1)
 
 
-def _print_removed(done: Invalidated, over: float | None, json: bool) -> None:
+def _print_removed(done: Invalidated, over: float | None, json: bool, **more_json: object) -> None:
     if json:
-        print_json({"removed": done.removed, "unreachable": list(done.unreachable)})
+        print_json({"removed": done.removed, "unreachable": list(done.unreachable), **more_json})
     elif over:
         print(f"the entries will be removed over the next {format_duration(over)}")
         if done.removed:

@@ -46,7 +46,8 @@ from cacheservice.client.cluster.nodes import Nodes, is_inconclusive
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.collections.collection import name_of
 from cacheservice.client.collections.list import Pops
-from cacheservice.client.invalidations import FailedInvalidations, Invalidation
+from cacheservice.client.flushing import describe, require_filters, send_flush
+from cacheservice.client.invalidations import CACHED_KEYS, FailedInvalidations, Invalidation
 from cacheservice.client.loading.load import ENCLOSING, in_loader
 from cacheservice.client.near_cache.reads import NearReads, read_collection
 from cacheservice.client.near_cache.store import ABSENT
@@ -79,6 +80,7 @@ from cacheservice.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from cacheservice.key_filters import has_filter
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
@@ -485,13 +487,14 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("invalidate_prefix"):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
             request.over_seconds = checked_seconds("over", over)
-            return await self._invalidate(
-                lambda node, timeout, metadata: node.cache.InvalidatePrefix(
-                    request, timeout=timeout, metadata=metadata
-                ),
-                request.over_seconds,
-                request.prefix,
-            )
+
+            async def invalidate(node: NodeStubs, timeout: float, metadata: Metadata) -> Any:
+                if has_filter(request.prefix):
+                    topology, timeout = await describe(node, timeout, self.nodes.time)
+                    require_filters(topology)
+                return await node.cache.InvalidatePrefix(request, timeout=timeout, metadata=metadata)
+
+            return await self._invalidate(invalidate, request.over_seconds, request.prefix)
 
     async def flush_all(self, *, over: Duration = None) -> Invalidated:
         """Removes every entry of the cluster, including locks and the keys of other applications.
@@ -499,17 +502,10 @@ class Commands(ABC, Generic[Value]):
         This is meant for tests; `invalidate_prefix` removes the keys of one application. If the nodes have an
         access file, it needs the same rights as `cacheservice flush`. For `over`, see `invalidate_tag`.
         """
-        seconds = checked_seconds("over", over)
-
-        async def flush(node: NodeStubs, timeout: float, metadata: Metadata) -> admin_pb2.FlushResponse:
-            now = self.nodes.time
-            deadline = now() + timeout
-            described = await node.cluster.Describe(cluster_pb2.DescribeRequest(), timeout=timeout)
-            request = admin_pb2.FlushRequest(cluster_id=described.topology.cluster_id, over_seconds=seconds)
-            return await node.admin.Flush(request, timeout=deadline - now(), metadata=metadata)
-
+        request = admin_pb2.FlushRequest(over_seconds=checked_seconds("over", over))
         with self._telemetry.span("flush_all"):
-            return await self._invalidate(flush, seconds)
+            flush = partial(send_flush, request, self.nodes.time)
+            return await self._invalidate(flush, request.over_seconds, CACHED_KEYS)
 
     async def _invalidate(
         self,

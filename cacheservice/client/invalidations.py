@@ -23,17 +23,21 @@ from cacheservice.errors import (
     REFUSED,
     CacheServiceError,
     DeadlineExceeded,
+    FailedPrecondition,
     InternalError,
     InvalidArgument,
     Overloaded,
     Unavailable,
 )
+from cacheservice.key_filters import prefix_of, sparing
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.telemetry.otel import sdk
 from cacheservice.v1.cluster_pb2 import Topology
 from cacheservice.wire.status import from_call
 
 WAITED_FOR_REPEAT = "not sent, because an invalidation of unknown outcome must be repeated first"
+CACHED_KEYS = sparing()
+"""The `Invalidation.prefix` of a flush that spares journaled, strict and noeviction namespaces."""
 _MIN_ATTEMPT_SECONDS = 1.0
 _MAX_ATTEMPT_SECONDS = 60.0
 _POLL_SECONDS = 0.005
@@ -90,6 +94,9 @@ class Invalidation:
             if outcome or not is_lost:
                 self.live_until = live_until
             raise
+        except FailedPrecondition:  # The client has refused it.
+            self.is_in_doubt, self.live_until = was_in_doubt, live_until
+            raise
         self.is_in_doubt, self.live_until = False, live_until
         return response
 
@@ -98,13 +105,15 @@ class Invalidation:
 
     def may_cover_protected(self, topology: Topology | None) -> bool:
         """Whether it may cover strict or journaled keys. Others may be evicted anyway."""
+        if self.prefix == CACHED_KEYS:
+            return False
         if topology is None or not topology.HasField("protected_keys"):
             return True
-        keys = topology.protected_keys
-        namespace, colon, _ = self.prefix.partition(":")
+        keys, prefix = topology.protected_keys, prefix_of(self.prefix)
+        namespace, colon, _ = prefix.partition(":")
         if colon:
             return keys.by_default != (namespace in keys.exceptions)
-        return keys.by_default or any(name.startswith(self.prefix) for name in keys.exceptions)
+        return keys.by_default or any(name.startswith(prefix) for name in keys.exceptions)
 
     async def before_retry(self, nodes: Nodes, topology: Topology | None) -> None:
         """With protected keys, lets a lost attempt expire: it could choose a version above the retry's."""

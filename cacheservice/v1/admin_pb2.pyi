@@ -1386,19 +1386,23 @@ class FlushRequest(_message.Message):
 
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     OVER_SECONDS_FIELD_NUMBER: _builtins.int
+    ALL_NAMESPACES_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's id, as a confirmation."""
     over_seconds: _builtins.float
     """As InvalidateTagRequest.over_seconds."""
+    all_namespaces: _builtins.bool
+    """True: it spares no namespace. A node whose Member.protocol is below 16 never spares any."""
     def __init__(
         self,
         *,
         cluster_id: _builtins.str = ...,
         over_seconds: _builtins.float = ...,
+        all_namespaces: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "over_seconds", b"over_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_namespaces", b"all_namespaces", "cluster_id", b"cluster_id", "over_seconds", b"over_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1412,21 +1416,27 @@ class FlushResponse(_message.Message):
 
     REMOVED_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
+    SPARED_FIELD_NUMBER: _builtins.int
     removed: _builtins.int
     """Entries removed across the cluster, counted once each. It can be too low, as for InvalidateTag."""
     @_builtins.property
     def unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Nodes that could not be reached."""
 
+    @_builtins.property
+    def spared(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The namespaces that were spared, sorted. An empty name stands for all without settings of their own."""
+
     def __init__(
         self,
         *,
         removed: _builtins.int = ...,
         unreachable: _abc.Iterable[_builtins.str] | None = ...,
+        spared: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["removed", b"removed", "spared", b"spared", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -131,8 +131,9 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Flush(self, request, context):
-        """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
-        unless the request has the cluster's id. Otherwise it fails like CacheService.InvalidateTag.
+        """Removes the entries on all nodes, except those of journaled, strict and noeviction namespaces. Idempotent.
+        Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), if it would
+        spare all namespaces, or if a member's version cannot spare any. Otherwise it fails like CacheService.InvalidateTag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -52,8 +52,9 @@ class AdminServiceStub:
     Snapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SnapshotRequest, _admin_pb2.SnapshotResponse]
     """Writes the node's entries to its snapshot folder. Idempotent."""
     Flush: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FlushRequest, _admin_pb2.FlushResponse]
-    """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
-    unless the request has the cluster's id. Otherwise it fails like CacheService.InvalidateTag.
+    """Removes the entries on all nodes, except those of journaled, strict and noeviction namespaces. Idempotent.
+    Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), if it would
+    spare all namespaces, or if a member's version cannot spare any. Otherwise it fails like CacheService.InvalidateTag.
     """
     Relay: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]
     """Passes a request on to another member and returns its response or its error, for callers that reach only one
@@ -87,8 +88,9 @@ class AdminServiceAsyncStub(AdminServiceStub):
     Snapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.SnapshotRequest, _admin_pb2.SnapshotResponse]  # type: ignore[assignment]
     """Writes the node's entries to its snapshot folder. Idempotent."""
     Flush: _aio.UnaryUnaryMultiCallable[_admin_pb2.FlushRequest, _admin_pb2.FlushResponse]  # type: ignore[assignment]
-    """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
-    unless the request has the cluster's id. Otherwise it fails like CacheService.InvalidateTag.
+    """Removes the entries on all nodes, except those of journaled, strict and noeviction namespaces. Idempotent.
+    Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), if it would
+    spare all namespaces, or if a member's version cannot spare any. Otherwise it fails like CacheService.InvalidateTag.
     """
     Relay: _aio.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]  # type: ignore[assignment]
     """Passes a request on to another member and returns its response or its error, for callers that reach only one
@@ -161,8 +163,9 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.FlushRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.FlushResponse, _abc.Awaitable[_admin_pb2.FlushResponse]]:
-        """Removes every entry on all nodes. Idempotent. Fails with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH,
-        unless the request has the cluster's id. Otherwise it fails like CacheService.InvalidateTag.
+        """Removes the entries on all nodes, except those of journaled, strict and noeviction namespaces. Idempotent.
+        Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), if it would
+        spare all namespaces, or if a member's version cannot spare any. Otherwise it fails like CacheService.InvalidateTag.
         """
 
     @_abc_1.abstractmethod

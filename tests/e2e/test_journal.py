@@ -30,12 +30,16 @@ def test_flushdb_and_a_deletion_outlast_a_crash_of_all_nodes(tmp_path: Path) -> 
     cluster = patient_cluster(tmp_path / "first", 3, *flags)
     try:
         with SyncClient(cluster.addresses, timeout=30) as client:
-            client.set_many(dict.fromkeys([*keys, "@db1:kept", "@db1:deleted"], b"old"))
+            client.set_many(
+                dict.fromkeys([*keys, "@db1:kept", "@db1:deleted", "write:gone", "second:gone"], b"old")
+            )
             assert CliRunner().invoke(app, ["snapshot", "--target", cluster.addresses[0]]).exit_code == 0
             assert client.delete("@db1:deleted")
             client.set("write:0", b"only in the journal")
             with Redis.from_url(cluster.redis_urls[0]) as redis:
                 redis.flushdb()
+            for prefix in ("write:g", "second:g"):
+                client.invalidate_prefix(prefix)
             client.set("write:1", b"new")
     finally:
         cluster.kill()
@@ -43,7 +47,10 @@ def test_flushdb_and_a_deletion_outlast_a_crash_of_all_nodes(tmp_path: Path) -> 
     try:
         with SyncClient(cluster.addresses, timeout=30) as client:
             found = client.get_many([*keys, "@db1:kept", "@db1:deleted"])
-            assert found == {"@db1:kept": b"old", "write:1": b"new"}
+            spared = dict.fromkeys([key for key in keys if not key.startswith("none:")], b"old")
+            later = {"write:0": b"only in the journal", "write:1": b"new"}
+            assert found == spared | later | {"@db1:kept": b"old"}
+            assert not client.get_many(["write:gone", "second:gone"])
     finally:
         cluster.kill()
 

@@ -6,12 +6,14 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 import pytest
 import redis
 
 from cacheservice import SyncClient
-from cacheservice.testing import ProcessCluster, wait_until
+from cacheservice.errors import FailedPrecondition
+from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
 from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
 
@@ -95,6 +97,36 @@ async def test_a_rolling_update_and_its_rollback_are_not_noticed(tmp_path: Path,
         load = Load(cluster.addresses)
         await load.during(update_and_roll_back)
         await load.check(cluster.addresses)
+
+
+def test_a_flush_costs_no_journaled_entry_during_an_update_or_after_its_rollback(
+    tmp_path: Path, baseline: Path
+) -> None:
+    flags: dict[str, Any] = {"folder": tmp_path, "data_dir": tmp_path / "data", "namespaces": NAMESPACES}
+    with ProcessCluster(2, *PATIENT, source=baseline, redis_listen="127.0.0.1:0", **flags) as cluster:
+
+        def replace(node: NodeProcess, source: Path | None) -> NodeProcess:
+            assert node.stop() == 0
+            started = cluster.add(node.node_id, source=source)
+            cluster.wait_converged()
+            return started
+
+        fill(settled(cluster), FILLED)
+        first, old = cluster.running
+        new = replace(first, None)
+        with SyncClient(old.address, timeout=30) as cache, pytest.raises(FailedPrecondition, match="upgrade"):
+            cache.flush_all()
+        with redis.Redis.from_url(new.redis_url) as client:
+            with pytest.raises(redis.ResponseError, match=f"the version of {old.node_id} cannot spare"):
+                client.flushdb()
+            check(cluster, FILLED)
+            replace(old, None)
+            client.flushdb()
+        for node in cluster.running:
+            replace(node, baseline)
+        check(cluster, ["order"])
+        with SyncClient(cluster.addresses, timeout=30) as cache:
+            assert not cache.get_many(values_of("product"))
 
 
 def test_clients_of_sentinel_are_sent_only_to_updated_nodes(tmp_path: Path, baseline: Path) -> None:

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from cacheservice.errors import INVALIDATION_KEY, REFUSED, NoOwnerReachable, ResourceExhausted
+from cacheservice.key_filters import Field, with_shapes
 from cacheservice.node.invalidation import flusher
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import TO_LOAD, Get, Increment, Set, Touch
@@ -30,6 +31,17 @@ MIXED = Namespaces(
     NamespacePolicy(),
     {"cart": NamespacePolicy(journal=JournalMode.WRITE), "lock": NamespacePolicy(is_strict=True)},
 )
+RETAINING = Namespaces(
+    NamespacePolicy(),
+    {
+        **MIXED.by_name,
+        "jobs": NamespacePolicy(is_noeviction=True),
+        "log": NamespacePolicy(journal=JournalMode.SECOND),
+    },
+)
+RETAINED = [f"{namespace}:{number}" for namespace in RETAINING.by_name for number in range(20)]
+NUMBERED_PAGES = with_shapes("page:", [[Field(["integer"], [], "")]])
+CARTS = [f"page:{number}:cart" for number in range(50)]
 ABOUT = partial(pytest.approx, abs=0.08)
 
 
@@ -320,6 +332,79 @@ def test_journaled_and_strict_entries_go_at_once(kind: RangeKind) -> None:
     simulate(story, namespaces=MIXED)
 
 
+async def empty(world: World, seconds: int, node_id: str = "n1") -> float:
+    kind, pattern, _ = world.nodes[node_id].node.invalidations.emptying()
+    return await flush(world, seconds, pattern, kind, node_id)
+
+
+@pytest.mark.parametrize("seconds", [0, 20])
+@pytest.mark.parametrize("event", ["none", "absence", "join", "restart of all"])
+def test_emptying_the_cache_spares_what_cannot_be_loaded_again(event: str, seconds: int) -> None:
+    async def story(world: World) -> None:
+        await write(world, RETAINED)
+        if event == "absence":
+            isolate(world, "n3")
+            await asyncio.sleep(5)
+        await empty(world, seconds)
+        if event == "absence":
+            await heal(world)
+        elif event == "join":
+            world.start("n4")
+        elif event == "restart of all":
+            await asyncio.gather(*map(world.drain, list(world.nodes.values())))
+            for node_id in ("n1", "n2", "n3"):
+                world.start(node_id)
+        await world.until_whole(60)
+        for wait in (seconds + 1, RANGE_TOMBSTONE_MS / 1_000):
+            await asyncio.sleep(wait)
+            assert await hits(world, KEYS + RETAINED) == set(RETAINED)
+        assert not [key for host in world.nodes.values() for key in held_by(host, "page:")]
+
+    simulate(story, namespaces=RETAINING, has_disks=True)
+
+
+def test_the_cache_is_emptied_while_journaled_keys_are_unavailable() -> None:
+    async def story(world: World) -> None:
+        world.crash("n2")
+        world.crash("n3")
+        await asyncio.sleep(20)
+        await empty(world, 0)
+        assert not held_by(world.nodes["n1"], "page:")
+
+    simulate(story, namespaces=MIXED)
+
+
+@pytest.mark.parametrize("coordinator", ["n1", "n4"])
+def test_a_namespace_that_only_some_nodes_retain_stays_on_these(coordinator: str) -> None:
+    async def story(world: World) -> None:
+        world.namespaces = Namespaces(by_name={"jobs": NamespacePolicy(is_noeviction=True)})
+        world.start("n4")
+        await world.until_whole(60)
+        await write(world, [f"jobs:{number}" for number in range(50)])
+        before = {name: held_by(host, "jobs:") for name, host in world.nodes.items()}
+        await empty(world, 0, coordinator)
+        for name in world.nodes if coordinator == "n4" else ["n4"]:
+            assert held_by(world.nodes[name], "jobs:") == before[name] != set()
+        assert not await hits(world)
+
+    simulate(story)
+
+
+@pytest.mark.parametrize("seconds", [0, 10])
+def test_a_filter_covers_only_the_keys_of_its_shape_and_their_loads(seconds: int) -> None:
+    async def story(world: World) -> None:
+        await write(world, CARTS)
+        loading = ["page:9999", "page:9999:cart"]
+        leases = [(await call(world, "n1", Get(key, lease=TO_LOAD))).lease for key in loading]
+        began = await flush(world, seconds, NUMBERED_PAGES)
+        for key, lease in zip(loading, leases, strict=True):
+            await call(world, "n1", Set(key, b"old", lease_token=lease.token))
+        await check_flush(world, began, seconds)
+        assert await hits(world, CARTS + loading) == {*CARTS, "page:9999:cart"}
+
+    simulate(story)
+
+
 @pytest.mark.parametrize(("kind", "pattern"), [(RangeKind.PREFIX, ""), (RangeKind.TAG, "t")])
 def test_a_pattern_with_unavailable_keys_is_refused(kind: RangeKind, pattern: str) -> None:
     async def story(world: World) -> None:
@@ -398,6 +483,16 @@ def test_another_region_flushes_its_replicated_namespaces_gradually(kind: RangeK
         assert [len(each.nodes["n2"].node.flusher.remaining_ms()) for each in (eu, us)] == [1, 1]
         await asyncio.gather(check_flush(eu, began, 60), check_flush(us, began + 0.5, 60))
         assert await hits(us, ["local:1", "page:later"]) == {"local:1", "page:later"}
+
+    simulate_regions(story)
+
+
+def test_another_region_applies_a_filter() -> None:
+    async def story(eu: Region, us: Region) -> None:
+        await write(us, CARTS)
+        await flush(eu, 0, NUMBERED_PAGES)
+        await asyncio.sleep(2)
+        assert [await hits(each, KEYS + CARTS) for each in (eu, us)] == [set(CARTS)] * 2
 
     simulate_regions(story)
 

@@ -138,7 +138,7 @@ class Soak:
         """Undoes a mistaken flush. The users wait, because a restore would also undo their later writes."""
         with self._closed():
             backup = self._release.run("backup", "-")
-            self._release.run("flush", "--cluster-id", self._release.cluster_id)
+            self._release.run("flush", "--cluster-id", self._release.cluster_id, "--all-namespaces")
             assert self._customer.has_no_sessions(), "sessions have outlasted the flush"
             # A full cache has entries with a single copy, so its backup does not quite fit with two.
             self._release.run("restore", "-", stdin=backup, tolerated=b"the nodes evicted")
@@ -160,7 +160,7 @@ class Soak:
             with self._catalog.new_price_list():
                 pass
             self._catalog.attempt(self._catalog.review)
-            self._release.run("flush", "--cluster-id", self._release.cluster_id)
+            self._release.run("flush", "--cluster-id", self._release.cluster_id, "--all-namespaces")
             self._customer.attempt(self._customer.review)
 
     @contextmanager

@@ -77,14 +77,18 @@ async def randomkey(conn: Connection, _args: list[bytes]) -> Reply:
 
 
 @command("flushall", -1, "Needs the right to invalidate. Concurrent writes may survive.")
-@command("flushdb", -1, "Needs the right to invalidate. Concurrent writes may survive.")
+@command(
+    "flushdb", -1, "Like `FLUSHALL`. In database 0, it spares journaled, strict and `noeviction` namespaces."
+)
 async def flush(conn: Connection, args: list[bytes]) -> Reply:
     if [arg.lower() for arg in args[1:]] not in ([], [b"sync"], [b"async"]):
         raise Error(SYNTAX)
     if args[0].lower() == b"flushall":
         kind, prefix = RangeKind.PREFIX, ""
+    elif conn.database:
+        kind, prefix = RangeKind.PREFIX, prefix_of(conn.database)
     else:
-        kind, prefix = RangeKind.PREFIX if conn.database else RangeKind.DATABASE_0, prefix_of(conn.database)
+        kind, prefix, _ = conn.gateway.emptying(conn.caller, only_database_0=True)
     await resolve(conn.gateway.invalidate(conn.caller, kind, [prefix], None))
     return OK
 

@@ -19,11 +19,15 @@ class PeerReports:
         """The latest `Status.full_namespaces` of the other nodes that have any."""
         self.failing_disks: set[str] = set()
         """The nodes whose last status reported a failing or slow disk. Only operators are told."""
+        self.retention_digests: dict[str, int] = {}
+        """The latest `Status.retention_digest` of each other node."""
         self._misconfigured: set[str] = set()
 
     def record(self, node_id: str, status: Status) -> None:
         self._compare_settings(node_id, status)
         self.dropped_for_room[node_id] = status.dropped_for_room
+        if status.retention_digest:
+            self.retention_digests[node_id] = status.retention_digest
         if status.full_namespaces:
             self.full_namespaces[node_id] = status.full_namespaces
         else:
@@ -38,6 +42,8 @@ class PeerReports:
         self.failing_disks &= known
         for node_id in self.dropped_for_room.keys() - known:
             del self.dropped_for_room[node_id]
+        for node_id in self.retention_digests.keys() - known:
+            del self.retention_digests[node_id]
         for node_id in self.full_namespaces.keys() - members:
             del self.full_namespaces[node_id]
 

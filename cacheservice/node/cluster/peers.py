@@ -31,6 +31,8 @@ class ClusterView:
     """The failure domain of each member that has one, whatever its state."""
     digest: int = 0
     """A hash of the addresses of the `active` members."""
+    protocols: dict[str, int] = field(default_factory=dict)
+    """The `Member.protocol` of each member, whatever its state."""
 
     def owners(self, key: str) -> tuple[str, ...]:
         """Returns the nodes that should hold `key`, the primary first."""
@@ -65,6 +67,7 @@ class ViewBuilder:
             frozenset(node_id for node_id, each in idle.items() if each.is_reachable),
             {member.node_id: member.failure_domain for member in members if member.failure_domain},
             xxh3_64_intdigest(" ".join(sorted([member.address for member in holding.values()])).encode()),
+            {member.node_id: member.protocol for member in members},
         )
 
     def _updated(self, ring: Ring, members: Iterable[Member]) -> Ring:

@@ -38,7 +38,10 @@ from cacheservice.errors import (
     NoOwnerReachable,
     NotOnDisk,
     NotReady,
+    ResourceExhausted,
+    format_key,
 )
+from cacheservice.key_filters import check_protocols, has_filter, parse, prefix_of
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
@@ -48,6 +51,7 @@ from cacheservice.node.cluster.transport import BroadcastHeader, PeerUnreachable
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.invalidation.batcher import BatchResult, Invalidation, InvalidationBatcher
 from cacheservice.node.invalidation.catch_up import CatchUp, hold_all_copies
+from cacheservice.node.invalidation.emptying import Emptying, emptying
 from cacheservice.node.invalidation.flusher import Flusher
 from cacheservice.node.invalidation.sender import Broadcast, RangeTombstoneSender, Span
 from cacheservice.node.invalidation.sweeper import Sweeper
@@ -73,6 +77,8 @@ from cacheservice.util.scheduler import Scheduler
 
 MAX_COORDINATED = 2_000
 """A node begins no invalidation for an account while it coordinates this many of its tags and prefixes."""
+MAX_FILTERS = 256
+"""Limits the different filters of one prefix among the range tombstones. A write is checked against each."""
 MAX_SYNC_MS = 10_000
 """Limits the wait for the disk after a peer has sent range tombstones. Normally, it times out first."""
 SWEEP_WAIT_DIVISOR = 4
@@ -246,7 +252,33 @@ class Invalidations:
         """
         self._ownership.has_clients = True
         patterns = [patterns] if isinstance(patterns, str) else list(patterns)
+        if kind is RangeKind.PREFIX:
+            with before_any_effect():
+                for pattern in filter(has_filter, patterns):
+                    self._check_filter(pattern)
         return self.observer.invalidate(kind, patterns, timeout_ms, over_ms, self.invalidate_here)
+
+    def emptying(self, *, only_database_0: bool = False) -> Emptying:
+        """Returns what to `invalidate` in order to empty the cache. Raises FailedPrecondition."""
+        namespaces = self._shard.namespaces
+        reported = set(self._agreement.reports.retention_digests.values())
+        differ = bool(reported - {namespaces.retention_digest()})
+        with before_any_effect():
+            return emptying(namespaces, only_database_0=only_database_0, settings_differ=differ)
+
+    def _check_filter(self, pattern: str) -> None:
+        """Raises unless the filter is valid, has room, and would take effect on all nodes."""
+        parse(pattern)
+        view = self._peers.view
+        holders = view.active | view.starting | self._ownership.configuration.records.keys()
+        check_protocols({each: view.protocols.get(each, 0) for each in holders})
+        if self._shard.range_tombstones.filtered.count_others(pattern) >= MAX_FILTERS:
+            bound = f"at most {MAX_FILTERS} different filters in {RANGE_TOMBSTONE_MS // 60_000} minutes"
+            raise ResourceExhausted(
+                f"not invalidated: {format_key(prefix_of(pattern))} may have {bound}",
+                field="prefix",
+                bound=bound,
+            )
 
     def invalidate_here(
         self, kind: RangeKind, patterns: list[str], timeout_ms: int, over_ms: int = 0
@@ -301,7 +333,7 @@ class Invalidations:
         alone, namespace = object(), ""
         if plain_kind(kind) is RangeKind.PREFIX:
             # Another namespace may be unavailable, or be in a larger partition of the store.
-            namespace, colon, _ = Prefixes(patterns).common.partition(":")
+            namespace, colon, _ = Prefixes(map(prefix_of, patterns)).common.partition(":")
             if not colon:
                 return alone
         # The other callers of a batch would have to wait for a long sweep.

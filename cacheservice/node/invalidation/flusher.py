@@ -16,6 +16,7 @@ from math import inf
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
+from cacheservice.key_filters import prefix_of
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Flush
 from cacheservice.node.cluster.ownership import Ownership
@@ -120,7 +121,7 @@ class Flusher:
         now = clock.now_ms()
         shard.range_tombstones.reset_flushes(now)
         for flush in estimated(agreement.vote.accepted, clock.wall_ms()):
-            shard.range_tombstones.add_flush(_running_flush(flush, now - flush.elapsed_ms))
+            shard.range_tombstones.add_flush(self._running_flush(flush, now - flush.elapsed_ms))
 
     @property
     def is_behind(self) -> bool:
@@ -198,17 +199,20 @@ class Flusher:
             is_new = flush not in self._began
             if is_new:
                 self._running[flush] = None
-                self._shard.loading.invalidated(_running_flush(flush, began).tombstone)
+                self._shard.loading.invalidated(self._running_flush(flush, began).tombstone)
                 if (left_ms := began + flush.over_ms - now) > 0:
-                    name = f"{plain_kind(flush.kind).name.lower()} {format_key(flush.pattern)}"
-                    _log.info(
-                        "flushing %s for %.0f s", name if flush.pattern else "all keys", left_ms / 1_000
-                    )
+                    pattern = prefix_of(flush.pattern)
+                    name = f"{plain_kind(flush.kind).name.lower()} {format_key(pattern)}"
+                    _log.info("flushing %s for %.0f s", name if pattern else "the cache", left_ms / 1_000)
             if is_new or (flush in self._running and began < self._began[flush] - TOLERANCE_MS):
                 self._began[flush] = began
                 self._has_overdue |= began < now
                 self._must_search.set()
         self._advance()
+
+    def _running_flush(self, flush: Flush, began: int) -> RunningFlush:
+        tombstone = RangeTombstone(FLUSHED_KINDS[flush.kind], flush.pattern, flush.version)
+        return RunningFlush(tombstone, began, flush.over_ms)
 
     def _advance(self) -> None:
         """Lets the moments up to now pass, and replaces the flushes that have ended by range tombstones."""
@@ -216,7 +220,7 @@ class Flusher:
         now = self._clock.now_ms()
         tombstones.reset_flushes(now)
         for flush in list(self._running):
-            running = _running_flush(flush, self._began[flush])
+            running = self._running_flush(flush, self._began[flush])
             if now < running.began + running.over_ms:
                 tombstones.add_flush(running)
                 continue
@@ -284,9 +288,3 @@ class Flusher:
 
     def invalidated(self, tombstone: RangeTombstone) -> None:
         pass
-
-
-def _running_flush(flush: Flush, began: int) -> RunningFlush:
-    return RunningFlush(
-        RangeTombstone(FLUSHED_KINDS[flush.kind], flush.pattern, flush.version), began, flush.over_ms
-    )

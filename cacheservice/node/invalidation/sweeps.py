@@ -8,6 +8,7 @@ from heapq import heappush, heapreplace
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
+from cacheservice.key_filters import prefix_of
 from cacheservice.node.collections.encoding import count_in
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.shard.compression import Compression, size_of
@@ -77,8 +78,9 @@ class Sweeps:
         """Estimates at once whether these tags, or prefixes of one namespace, would add little to a sweep."""
         if plain_kind(kind) is RangeKind.TAG:
             return self._count_tagged(patterns) <= FEW_TAGGED
-        sample = self._store.parts[self._store.part_of(patterns[0])].sample_keys()
-        return len(Prefixes(patterns).select(sample)) <= FEW_IN_SAMPLE
+        prefixes = [prefix_of(each) for each in patterns]
+        sample = self._store.parts[self._store.part_of(prefixes[0])].sample_keys()
+        return len(Prefixes(prefixes).select(sample)) <= FEW_IN_SAMPLE
 
     def _count_tagged(self, tags: list[str]) -> int:
         return sum(sum(map(part.tag_filter.count, tags)) for part in self._store.parts.values())
@@ -89,7 +91,9 @@ class Sweeps:
         By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
         """
         kind, patterns = plain_kind(tombstones[0].kind), [each.pattern for each in tombstones]
-        if kind is RangeKind.TAG and self._lone_sweeps < LONE_SWEEPS:
+        if kind is RangeKind.PREFIX:
+            patterns = [prefix_of(each) for each in patterns]
+        elif self._lone_sweeps < LONE_SWEEPS:
             self._lone_sweeps += 1
             try:
                 await self._run(self._store.sweep_tags(patterns))

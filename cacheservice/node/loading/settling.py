@@ -14,15 +14,19 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
+from cacheservice.key_filters import has_filter, prefix_of
 from cacheservice.keys import is_in_database_0, namespace_of
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Namespaces
+from cacheservice.node.tombstones.filtered import covers_key
 from cacheservice.node.tombstones.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone, plain_kind
 from cacheservice.store import Entry, Packed, is_collection, is_provisional, ttl_of, unpack, value_start
 
 SLOT_BITS: Final = 18
 """A table has up to 2**18 slots. With 20,000 names in a window, about 1 % of the others then seem changed."""
 SLOT_BYTES: Final = 8
+MAX_FILTERS: Final = 256
+"""Number of the latest filters that are remembered. The window of an older one covers its whole prefix."""
 TABLES_PART: Final = 3
 """The tables of change times together take at most 1/TABLES_PART of the memory for all tables."""
 MAX_TERMS: Final = 16
@@ -97,6 +101,8 @@ class Settling:
         self._patterns = {kind: ChangeTimes(slots) for kind in kinds}
         self._prefix_lengths: dict[int, int] = {}
         """By length, when a prefix was last invalidated."""
+        self._filters: dict[str, int] = {}
+        """When each prefix with a filter was last invalidated, the latest last."""
         self._database_0_flushed_at = LONG_AGO
         self._as_holder = RoleHistory(clock.now_ms())
         self._as_primary = RoleHistory(LONG_AGO)
@@ -124,12 +130,23 @@ class Settling:
         """Opens the window of a tag or prefix."""
         if not self.is_on:
             return
+        now, pattern = self._clock.now_ms(), tombstone.pattern
         if tombstone.kind in DATABASE_0_KINDS:
-            self._database_0_flushed_at = self._clock.now_ms()
+            self._database_0_flushed_at = now
+        elif plain_kind(tombstone.kind) is RangeKind.TAG:
+            self._patterns[RangeKind.TAG].record(pattern, now)
+        elif has_filter(pattern):
+            self._filters.pop(pattern, None)
+            self._filters[pattern] = now
+            if len(self._filters) > MAX_FILTERS:
+                oldest = next(iter(self._filters))
+                self._prefix_changed(prefix_of(oldest), self._filters.pop(oldest))
         else:
-            self._patterns[plain_kind(tombstone.kind)].record(tombstone.pattern, self._clock.now_ms())
-            if plain_kind(tombstone.kind) is RangeKind.PREFIX:
-                self._prefix_lengths[len(tombstone.pattern)] = self._clock.now_ms()
+            self._prefix_changed(pattern, now)
+
+    def _prefix_changed(self, prefix: str, time: int) -> None:
+        self._patterns[RangeKind.PREFIX].record(prefix, time)
+        self._prefix_lengths[len(prefix)] = max(time, self._prefix_lengths.get(len(prefix), time))
 
     def term_began(self, is_holder: Callable[[str], bool], *, has_gap: bool) -> None:
         """Notes the keys that this node holds from now on. With `has_gap`, it may have missed any change."""
@@ -165,6 +182,11 @@ class Settling:
             for length, time in self._prefix_lengths.items()
             if time > horizon
         ]
+        for pattern, time in reversed(self._filters.items()):
+            if time <= horizon:
+                break
+            if covers_key(pattern, key, self._namespaces):
+                times.append(time)
         changed = min(max(times), began)  # A later change voids the lease instead.
         return changed + settle_ms if changed > horizon else None
 

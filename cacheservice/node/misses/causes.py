@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
+from cacheservice.key_filters import prefix_of
 from cacheservice.keys import FOLLOWER_NAMESPACE, NamespaceCounts
 from cacheservice.limits import TTL_FACTOR
 from cacheservice.node.misses.gaps import Gaps
@@ -178,7 +179,7 @@ class MissCauses(ShardObserver):
         else:
             is_tag = plain_kind(tombstone.kind) is RangeKind.TAG
             cause = MissCause.INVALIDATED_TAG if is_tag else MissCause.INVALIDATED_PREFIX
-            self._removed_by_caller(key, cause, tombstone.pattern, self._clock.now_ms())
+            self._removed_by_caller(key, cause, prefix_of(tombstone.pattern), self._clock.now_ms())
 
     def _removed_by_caller(self, key: str, cause: int, pattern: str, now: int) -> None:
         caller: str = CALLER.get()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from enum import IntEnum
 
+from cacheservice.key_filters import prefix_of
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.tombstones.tombstones import OPT_IN_KINDS, RangeKind
 
@@ -44,7 +45,8 @@ def mode_of(namespaces: Namespaces, key: str) -> RegionMode:
     return RegionMode.LOCAL if mode is None else mode
 
 
-def modes_in(namespaces: Namespaces, prefix: str = "") -> set[RegionMode]:
-    """Returns the modes other than LOCAL of all keys that may begin with the prefix."""
+def modes_in(namespaces: Namespaces, pattern: str = "") -> set[RegionMode]:
+    """Returns the modes other than LOCAL of all keys that may begin with the pattern's prefix."""
+    prefix = prefix_of(pattern)
     named = [f"{name}:" for name in namespaces.by_name if name.startswith(prefix)]
     return {mode_of(namespaces, key) for key in (prefix, *named)} - {RegionMode.LOCAL}

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from cacheservice.clock import LOGICAL_BITS
+from cacheservice.key_filters import prefix_of
 from cacheservice.node.cluster.configuration import Configuration, Flush, Status
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budget
 from cacheservice.node.tombstones.tombstones import RANGE_TOMBSTONE_MS, RangeKind
@@ -32,7 +33,7 @@ def next_flushes(
     """Returns the flushes of the term that begins at `first_version`.
 
     `reported` has the `Progress.flushes` of all nodes, since a client may have asked an excluded one.
-    With `flushes_all`, a flush of all volatile keys begins, which takes MERGE_FLUSH_MS. With
+    With `flushes_all`, a flush of all cached keys begins, which takes MERGE_FLUSH_MS. With
     `outdated_below`, such a flush covers only the entries below that version.
     """
     flushes = list(_continued(last, reported, first_version))
@@ -72,7 +73,9 @@ def has_room(flushes: Sequence[Flush], asked: Sequence[Flush]) -> bool:
 def _pool(flush: Flush) -> str:
     """Returns the name of the pool whose limits a flush counts towards."""
     # Operators have room of their own. Without an access file, at least flushes of all keys do.
-    return "applications" if flush.account != UNRESTRICTED else "patterns" if flush.pattern else "all keys"
+    if flush.account != UNRESTRICTED:
+        return "applications"
+    return "patterns" if prefix_of(flush.pattern) else "all keys"
 
 
 def _fits(flushes: Sequence[Flush]) -> bool:

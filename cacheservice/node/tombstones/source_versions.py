@@ -20,6 +20,7 @@ from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Guarantee, Namespaces
+from cacheservice.node.tombstones.filtered import FilterIndex
 from cacheservice.node.tombstones.tombstones import (
     RANGE_TOMBSTONE_MS,
     RangeKind,
@@ -48,6 +49,7 @@ class Announcements:
         """Each range tombstone with the time at which its announcement expires, and its caller's account."""
         self._budget = budgets.add_held("announced invalidations", MAX_ANNOUNCED_BYTES)
         self._prefix_lengths: set[int] = set()
+        self._filtered: FilterIndex[str] = FilterIndex(namespaces)
 
     def add(self, tombstones: Sequence[RangeTombstone], version: int, within_ms: int, account: str) -> None:
         """Expects the range tombstones for that long. Raises NotReady if there is no room for them."""
@@ -60,6 +62,7 @@ class Announcements:
             self._by_pattern.setdefault(pattern, []).append(
                 (RangeTombstone(kind, pattern, version), until, account)
             )
+            self._filtered.add(pattern, pattern)
             if plain_kind(kind) is RangeKind.PREFIX:
                 self._prefix_lengths.add(len(pattern))
 
@@ -86,7 +89,9 @@ class Announcements:
                 self._budget.charge(account, range_tombstone_bytes(tombstone))
         if rows:
             self._by_pattern[pattern] = rows
-        elif not self._by_pattern:
+        elif before:
+            self._filtered.remove(pattern, pattern)
+        if not self._by_pattern:
             self._prefix_lengths.clear()
 
     def cover(self, key: str, tags: tuple[str, ...], source_version: int, now: int) -> bool:
@@ -95,6 +100,7 @@ class Announcements:
             return False
         names = [(RangeKind.TAG, tag) for tag in tags]
         names += [(RangeKind.PREFIX, key[:length]) for length in self._prefix_lengths]
+        names += [(RangeKind.PREFIX, pattern) for pattern in self._filtered.covering(key)]
         return any(
             plain_kind(tombstone.kind) is kind and not spares(tombstone.kind, key, self._namespaces)
             for kind, pattern in names

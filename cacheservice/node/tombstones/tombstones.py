@@ -23,9 +23,11 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import LOGICAL_BITS, Clock
+from cacheservice.key_filters import filter_of, has_filter, prefix_of
 from cacheservice.keys import is_in_database_0
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.namespaces import Guarantee, NamespacePolicy, Namespaces
+from cacheservice.node.tombstones.filtered import FilterIndex, covers_key, spares_namespace
 from cacheservice.node.tombstones.recent_names import RecentNames
 from cacheservice.node.tombstones.version_table import ROW_BYTES, VersionTable
 from cacheservice.store import source_version_of, tags_of
@@ -252,7 +254,7 @@ class RangeTombstone(NamedTuple):
 
     kind: RangeKind
     pattern: str
-    """A tag, or a prefix of keys; the empty prefix covers all keys."""
+    """A tag, or a prefix of keys, which may have a filter (key_filters.py). The empty prefix covers all."""
     version: int
 
 
@@ -300,9 +302,12 @@ class InvalidationResult:
 
 def covered_policies(tombstone: RangeTombstone, namespaces: Namespaces) -> list[NamespacePolicy]:
     """Returns the policies of all keys that the range tombstone may cover."""
-    prefix = "" if tombstone.kind in _TAG_KINDS else tombstone.pattern
-    named = [f"{name}:" for name in namespaces.by_name if name.startswith(prefix)]
-    return [namespaces.of(key) for key in (prefix, *named) if not spares(tombstone.kind, key, namespaces)]
+    pattern = "" if tombstone.kind in _TAG_KINDS else tombstone.pattern
+    prefix = prefix_of(pattern)
+    keys = [prefix, *[f"{name}:" for name in namespaces.by_name if name.startswith(prefix)]]
+    if has_filter(pattern):
+        keys = [key for key in keys if not spares_namespace(filter_of(pattern), key, namespaces)]
+    return [namespaces.of(key) for key in keys if not spares(tombstone.kind, key, namespaces)]
 
 
 def range_tombstone_bytes(tombstone: RangeTombstone) -> int:
@@ -378,6 +383,8 @@ class RangeTombstones:
 
         So the lookups for a key depend on its length and its tags, however many range tombstones there are.
         """
+        self.filtered: FilterIndex[str] = FilterIndex(self._namespaces)
+        """The names of the rows whose prefixes have a filter."""
 
     @property
     def added(self) -> int:
@@ -427,6 +434,8 @@ class RangeTombstones:
             if group not in self._groups:
                 self._groups = dict(sorted([*self._groups.items(), (group, 0)]))
             self._groups[group] += 1
+            if tombstone.kind not in _TAG_KINDS:
+                self.filtered.add(tombstone.pattern, name)
         elif table.version(name) >= tombstone.version:
             return False
         else:
@@ -479,6 +488,10 @@ class RangeTombstones:
                     version = max(version, self._table.version(chr(kind) + tag))
             if version > highest and not spares(kind, key, self._namespaces):
                 highest = version
+        if not self.filtered.is_empty:
+            for name in self.filtered.covering(key):
+                if not spares(_KINDS_BY_MARK[name[0]], key, self._namespaces):
+                    highest = max(highest, self._table.version(name))
         return highest
 
     def covers(self, key: str, packed: bytes) -> bool:
@@ -505,7 +518,7 @@ class RangeTombstones:
 
     def matches(self, tombstone: RangeTombstone, key: str, tags: Sequence[str]) -> bool:
         kind, pattern = tombstone.kind, tombstone.pattern
-        is_match = pattern in tags if kind in _TAG_KINDS else key.startswith(pattern)
+        is_match = pattern in tags if kind in _TAG_KINDS else covers_key(pattern, key, self._namespaces)
         return is_match and not spares(kind, key, self._namespaces)
 
     def forgotten_for(self, key: str, tags: Sequence[str]) -> int:
@@ -546,12 +559,15 @@ class RangeTombstones:
 
     def matches_later(self, key: str, tags: Sequence[str], serial: int, version: int) -> bool:
         """Whether a range tombstone above this serial number and this version matches the key or a tag."""
+        names = self.filtered.covering(key)
         for length, kind in self._groups:
-            if _travels(kind) and not spares(kind, key, self._namespaces):
-                for pattern in tags if length < 0 else [key[:length]]:
-                    name = chr(kind) + pattern
-                    if self._table.serial(name) > serial and self._table.version(name) > version:
-                        return True
+            for pattern in tags if length < 0 else [key[:length]]:
+                names.append(chr(kind) + pattern)
+        for name in names:
+            if self._table.serial(name) > serial and self._table.version(name) > version:
+                kind = _KINDS_BY_MARK[name[0]]
+                if _travels(kind) and not spares(kind, key, self._namespaces):
+                    return True
         return False
 
     def page(self, after: int, until: int, count: int) -> tuple[list[RangeTombstone], int]:
@@ -603,6 +619,8 @@ class RangeTombstones:
                 self._doubted_until[scope] = max(self._doubted_until.get(scope, time), time + DOUBT_MS)
                 for each in self._names_of(kind, pattern):
                     self._doubted_names.add(each, self._clock.now_ms())
+        if kind not in _TAG_KINDS:
+            self.filtered.remove(pattern, name)
         group = group_of(kind, pattern)
         self._groups[group] -= 1
         if not self._groups[group]:

@@ -9,7 +9,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from cacheservice.key_filters import prefix_of
 from cacheservice.node.namespaces import Namespaces
+from cacheservice.node.tombstones.filtered import FilterIndex
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone, group_of, plain_kind, spares
 from cacheservice.store import Store, source_version_of, tags_of
 
@@ -58,6 +60,7 @@ class Unswept:
         self._changes = changes
         self._groups: dict[tuple[int, RangeKind], dict[str, _Row]] = {}
         """The highest range tombstone of each pattern, by `group_of`."""
+        self._filtered: FilterIndex[_Row] = FilterIndex(namespaces)
         self._hidden: dict[Callable[[str, bytes], bool], Callable[[str], None]] = {}
         for part in parts:
             part.on_invalid = self._removed
@@ -66,8 +69,13 @@ class Unswept:
         self.unpublished += 1
         for tombstone in sweep.tombstones:
             rows = self._groups.setdefault(group_of(tombstone.kind, tombstone.pattern), {})
-            if tombstone.pattern not in rows or rows[tombstone.pattern].version < tombstone.version:
-                rows[tombstone.pattern] = _Row(tombstone, sweep)
+            earlier = rows.get(tombstone.pattern)
+            if earlier is None or earlier.version < tombstone.version:
+                row = rows[tombstone.pattern] = _Row(tombstone, sweep)
+                if plain_kind(tombstone.kind) is RangeKind.PREFIX:
+                    self._filtered.add(tombstone.pattern, row)
+                    if earlier is not None:
+                        self._filtered.remove(tombstone.pattern, earlier)
         self._update_store()
 
     def end(self, sweep: Sweep) -> None:
@@ -75,7 +83,9 @@ class Unswept:
         for tombstone in sweep.tombstones:
             if self.sweep_of(tombstone) is sweep:
                 group = group_of(tombstone.kind, tombstone.pattern)
-                del self._groups[group][tombstone.pattern]
+                row = self._groups[group].pop(tombstone.pattern)
+                if plain_kind(tombstone.kind) is RangeKind.PREFIX:
+                    self._filtered.remove(tombstone.pattern, row)
                 if not self._groups[group]:
                     del self._groups[group]
         self._update_store()
@@ -121,6 +131,9 @@ class Unswept:
             else:
                 for tag in tags:
                     highest = self._higher(highest, rows.get(tag), key)
+        if not self._filtered.is_empty:
+            for row in self._filtered.covering(key):
+                highest = self._higher(highest, row, key)
         return highest
 
     def _higher(self, highest: _Row | None, row: _Row | None, key: str) -> _Row | None:
@@ -153,4 +166,9 @@ class Unswept:
 
 
 def _plain(sweep: Sweep) -> list[RangeTombstone]:
-    return [RangeTombstone(plain_kind(kind), pattern, version) for kind, pattern, version in sweep.tombstones]
+    """Returns the tags or whole prefixes: those who hear of them hold only copies."""
+    kind = plain_kind(sweep.tombstones[0].kind)
+    return [
+        RangeTombstone(kind, each.pattern if kind is RangeKind.TAG else prefix_of(each.pattern), each.version)
+        for each in sweep.tombstones
+    ]

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from cacheservice.clock import Clock
 from cacheservice.errors import ClusterIdMismatch, FailedPrecondition, InvalidArgument, NotReady
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
+from cacheservice.node.invalidation.emptying import Emptying
 from cacheservice.node.invalidation.sweeps import NamespaceSize
 from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import TrafficCounters
@@ -155,8 +156,10 @@ class AdminServicer:
             raise ClusterIdMismatch.of(self._settings.cluster_id, request.cluster_id)
         caller = self._gateway.authenticate(context.peer_names, context.headers.get("authorization", ""), "")
         over_ms, timeout_ms = decode.over_ms(request.over_seconds), time_left_ms(context)
-        done = await resolve(self._gateway.invalidate(caller, RangeKind.PREFIX, [""], timeout_ms, over_ms))
-        return pb.FlushResponse(removed=done.removed, unreachable=done.unreachable)
+        everything = Emptying(RangeKind.PREFIX, "", [])
+        kind, pattern, spared = everything if request.all_namespaces else self._gateway.emptying(caller)
+        done = await resolve(self._gateway.invalidate(caller, kind, [pattern], timeout_ms, over_ms))
+        return pb.FlushResponse(removed=done.removed, unreachable=done.unreachable, spared=spared)
 
     async def HotKeys(self, request: pb.HotKeysRequest, context: Context) -> pb.HotKeysResponse:
         limit = decode.keys_limit(request)

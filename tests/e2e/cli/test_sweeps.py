@@ -17,6 +17,7 @@ from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.driver.v1.driver_pb2 import GetRequest, SetRequest
+from cacheservice.errors import FailedPrecondition
 from cacheservice.testing import LocalCluster, NodeProcess, ProcessCluster, free_port, wait_until
 from tests.e2e.cli.nodes import local_cluster
 from tests.e2e.processes import patient_cluster
@@ -123,6 +124,38 @@ def test_flush_removes_everything_if_the_cluster_is_named(cache: SyncClient, tar
     assert cache.get("other") is None
 
 
+def test_flush_says_what_it_has_spared(tmp_path: Path) -> None:
+    namespaces = {"cart": {"journal": "write"}, "jobs": {"policy": "noeviction", "share": 0.1}}
+    keys, flush = ["cart:1", "jobs:1", "page:1", "cart"], ("flush", "--cluster-id", "cacheservice")
+    with (
+        LocalCluster(data_dir=tmp_path, namespaces=namespaces) as cluster,
+        SyncClient(cluster.addresses, timeout=30) as cache,
+    ):
+        target = ("--target", cluster.addresses[0])
+        cache.set_many(dict.fromkeys(keys, b"v"))
+        assert cli(*flush, *target).stdout.splitlines() == [
+            "spared the journaled, strict and noeviction namespaces: cart, jobs",
+            "removed all other entries (at least 2)",
+        ]
+        report = json.loads(cli(*flush, "--over", "1s", "--json", *target).stdout)
+        assert report == {"removed": 0, "unreachable": [], "spared": ["cart", "jobs"]}
+        cache.set("page:1", b"v")
+        assert cache.flush_all().removed == 1
+        assert list(cache.get_many(keys)) == ["cart:1", "jobs:1"]
+
+
+def test_flush_fails_if_it_would_spare_everything() -> None:
+    flush = ("flush", "--cluster-id", "cacheservice", "--over", "1s")
+    with LocalCluster(policy="noeviction") as cluster, SyncClient(cluster.addresses, timeout=30) as cache:
+        cache.set("job", b"v")
+        refused = cli(*flush, "--target", cluster.addresses[0])
+        assert (refused.exit_code, refused.stdout) == (1, "")
+        assert "--all-namespaces" in refused.stderr
+        with pytest.raises(FailedPrecondition, match="nothing was removed"):
+            cache.flush_all()
+        assert cache.set("job", b"w", if_present=True).stored
+
+
 def test_flush_warns_of_the_reads_before_the_confirmation(cache: SyncClient, target: tuple[str, str]) -> None:
     cache.set("cli:a", b"v")
     with ThreadPoolExecutor() as pool:
@@ -144,7 +177,7 @@ def test_gradual_flushes_show_in_stats(tmp_path: Path) -> None:
     ):
         target, keys = ("--target", cluster.addresses[0]), [f"cli:{number}" for number in range(50)]
         cache.set_many(dict.fromkeys([*keys, "cart:1"], b"v"))
-        done = cli("flush", "--cluster-id", "cacheservice", "--over", "1h", *target)
+        done = cli("flush", "--cluster-id", "cacheservice", "--over", "1h", "--all-namespaces", *target)
         assert (done.exit_code, done.stderr) == (0, "")
         assert done.stdout.splitlines() == [
             "the entries will be removed over the next 1h",

@@ -100,7 +100,9 @@ def gradual_flush(site: Site) -> None:
     removed = _removed(site, "invalidate", "--tag", TAG, "--over", "1s")
     site.comes_to_hold(bare)
     assert removed == sum(pair.is_durable and pair.is_tagged for pair in site.written)
-    removed = _removed(site, "flush", "--cluster-id", "cacheservice", "--over", "1s", caller="operator")
+    removed = _removed(
+        site, "flush", "--cluster-id", "cacheservice", "--over", "1s", "--all-namespaces", caller="operator"
+    )
     site.comes_to_hold({})
     assert removed == sum(pair.is_durable for pair in bare)
 

@@ -13,6 +13,7 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 from cacheservice.clock import Clock
+from cacheservice.key_filters import has_filter, prefix_of
 from cacheservice.keys import DATABASE_0_TAG, is_in_database_0
 from cacheservice.node.memory.budgets import text_bytes
 from cacheservice.node.operations import Change
@@ -127,6 +128,8 @@ class Outbox:
         self._max_lingering_bytes = config.lingering_bytes
         self._holds: list[dict[str, dict[int, int]]] = [{} for _ in range(PREFIX + 1)]
         """When each invalidation in progress expires, by kind, name and `hold_id`."""
+        self._filters: dict[str, str] = {}
+        """The prefix of each pattern with a filter that has a slot or a hold."""
 
     def find(self, kind: int, name: str, origin: str) -> Slot | None:
         table = self.values if kind == VALUE else self._tables[kind].get(origin)
@@ -144,6 +147,7 @@ class Outbox:
         slot = table.get(record.name)
         if slot is None:
             slot = table[record.name] = Slot(record, len(self.peers), lingers)
+            self._note_filter(record)
         else:
             if record.over_ms and self.is_pending(slot):  # It must also stand for the invalidation before.
                 record = record.within(slot.record.over_ms)
@@ -249,9 +253,9 @@ class Outbox:
                 if tag in table:
                     latest = max(latest, table[tag].acked_at[index])
         for table in self._tables[PREFIX].values():
-            for prefix in _prefixes_of(key, table):
+            for prefix in self._prefixes_of(key, table):
                 latest = max(latest, table[prefix].acked_at[index])
-        return PENDING if self._holds[PREFIX] and _prefixes_of(key, self._holds[PREFIX]) else latest
+        return PENDING if self._holds[PREFIX] and self._prefixes_of(key, self._holds[PREFIX]) else latest
 
     def compared_at(self, peer: Peer) -> int:
         """Returns since when the region has had all gaps; PENDING if it lacks one."""
@@ -261,6 +265,7 @@ class Outbox:
     def hold(self, record: OutboxRecord, until: int) -> None:
         """Counts an invalidation as pending for all regions, until that time or `end_hold`."""
         self._holds[record.kind].setdefault(record.name, {})[record.hold_id] = until
+        self._note_filter(record)
 
     def end_hold(self, kind: int, name: str, hold_id: int) -> bool:
         """Returns whether there was such a hold."""
@@ -283,6 +288,11 @@ class Outbox:
                 for version, until in list(held.items()):
                     if until <= now:
                         self.end_hold(kind, name, version)
+        for name in list(self._filters):
+            if name not in self._holds[PREFIX] and all(
+                name not in each for each in self._tables[PREFIX].values()
+            ):
+                del self._filters[name]
 
     def _table(self, record: OutboxRecord) -> dict[str, Slot]:
         return (
@@ -338,8 +348,15 @@ class Outbox:
                     self._release(peer, slot, UNNEEDED)
                     self._retire(slot, now)
 
+    def _prefixes_of(self, key: str, patterns: Collection[str]) -> list[str]:
+        """Returns those that may cover the key. One with a filter counts for its whole prefix."""
+        found = [
+            each for each, prefix in self._filters.items() if each in patterns and key.startswith(prefix)
+        ]
+        if len(patterns) <= len(key):
+            return found + [prefix for prefix in patterns if key.startswith(prefix)]
+        return found + [key[:end] for end in range(len(key) + 1) if key[:end] in patterns]
 
-def _prefixes_of(key: str, prefixes: Collection[str]) -> list[str]:
-    if len(prefixes) <= len(key):
-        return [prefix for prefix in prefixes if key.startswith(prefix)]
-    return [key[:end] for end in range(len(key) + 1) if key[:end] in prefixes]
+    def _note_filter(self, record: OutboxRecord) -> None:
+        if record.kind == PREFIX and has_filter(record.name):
+            self._filters[record.name] = prefix_of(record.name)

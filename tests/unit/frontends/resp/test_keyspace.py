@@ -60,6 +60,30 @@ async def test_a_flush_spares_other_databases(
     assert [(await redis.pipeline(f"SELECT {number}", "DBSIZE"))[1] for number in (0, 1, 10)] == left
 
 
+@pytest.mark.parametrize(
+    ("database", "command", "left"),
+    [(0, "FLUSHDB", [1, 1, 1]), (2, "FLUSHDB", [2, 1, 0]), (0, "FLUSHALL", [0] * 3)],
+)
+async def test_flushdb_in_database_0_spares_what_never_evicts(
+    database: int, command: str, left: list[int]
+) -> None:
+    namespaces = {name: {"policy": "noeviction", "share": 0.1} for name in ("jobs", "@db2")}
+    async with redis_cluster(1, namespaces=namespaces) as cluster:
+        redis = await cluster.connect()
+        await redis.pipeline("SET jobs:1 v", "SET page v", "SELECT 1", "SET page v", "SELECT 2", "SET job v")
+        assert await redis.pipeline(f"SELECT {database}", command) == [b"OK", b"OK"]
+        assert [(await redis.pipeline(f"SELECT {number}", "DBSIZE"))[1] for number in range(3)] == left
+
+
+async def test_flushdb_fails_if_it_would_spare_all_of_database_0() -> None:
+    async with redis_cluster(
+        1, policy="noeviction", namespaces={"@db1": {"policy": "lru", "share": 0.1}}
+    ) as cluster:
+        _, refusal, left = await (await cluster.connect()).pipeline("SET job v", "FLUSHDB", "GET job")
+        assert "all namespaces of database 0 are journaled, strict or noeviction" in refusal
+        assert left == b"v"
+
+
 async def test_a_flush_of_database_0_covers_what_no_scan_finds(
     cluster: RedisCluster, redis: RedisClient
 ) -> None:

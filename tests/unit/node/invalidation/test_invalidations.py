@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
-from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady
+from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady, ResourceExhausted
+from cacheservice.key_filters import Field, with_shapes
 from cacheservice.node.invalidation import coordination
 from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
@@ -55,6 +56,16 @@ def fetched(cluster: Cluster) -> list[tuple[str, int]]:
 
 def held(cluster: Cluster) -> set[str]:
     return {key for key in KEYS if cluster.holders(key)}
+
+
+async def test_the_filters_of_a_prefix_are_bounded(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(coordination, "MAX_FILTERS", 2)
+    patterns = [with_shapes("user:", [[Field([], [word], "")]]) for word in "123"]
+    for pattern, removed in ((patterns[0], 1), (patterns[1], 1), (patterns[0], 0)):
+        assert (await invalidate(cluster, "n1", RangeKind.PREFIX, pattern)).removed == removed
+    with pytest.raises(ResourceExhausted, match="at most 2 different filters"):
+        await invalidate(cluster, "n2", RangeKind.PREFIX, patterns[2])
+    assert held(cluster) == set(KEYS) - {"user:1", "user:2"}
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from cacheservice.node.loading.settling import LONG_AGO, MAX_TERMS, ChangeTimes
+from cacheservice.key_filters import Field, with_shapes
+from cacheservice.node.loading.settling import LONG_AGO, MAX_FILTERS, MAX_TERMS, ChangeTimes
 from cacheservice.node.namespaces import NamespacePolicy
 from cacheservice.node.operations import Change, Delete, GetOutcome, Increment, NotStored, Renew, Set, Touch
 from cacheservice.node.shard import merging, reading
@@ -78,6 +79,15 @@ def test_the_beginning_of_a_load_counts(change: str) -> None:
     later = node.token()
     assert node.set(lease_token=token, tags=("t",)).reason is NotStored.LEASE_VOID
     assert node.set(lease_token=later, tags=("t",)).stored
+
+
+def test_a_filter_opens_only_the_windows_of_its_keys_until_it_is_forgotten() -> None:
+    node = settled()
+    for number in range(MAX_FILTERS + 1):
+        assert window_end(node, "u0:1:cart") is None
+        pattern = with_shapes(f"u{number}:", [[Field(["integer"], [], "")]])
+        node.shard.add_range_tombstone(RangeTombstone(RangeKind.PREFIX, pattern, node.shard.next_version()))
+        assert window_end(node, "u0:1") == node.clock.now_ms() + SETTLE_MS
 
 
 def test_the_beginning_of_an_implicit_load_counts() -> None:
