@@ -26,9 +26,10 @@ from cacheservice.cli.output import (
 from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.tools.follow.follower import Config, Follower
 from cacheservice.tools.follow.invalidator import Invalidator
+from cacheservice.tools.follow.kinds import Kinds
 from cacheservice.tools.follow.mapping import Table, parse_mapping
 from cacheservice.tools.follow.problems import Problem, describe
-from cacheservice.tools.follow.sample import Kinds, sample_entries
+from cacheservice.tools.follow.sample import sample_entries
 from cacheservice.tools.follow.source import Source
 from cacheservice.tools.follow.status import Status, serve_status
 from cacheservice.util.address import split_address

@@ -215,6 +215,7 @@ class FeedSession:
     def _invalidate(
         self, transactions: list[Transaction], *, flushing: Collection[Table] = (), is_repeat: bool = False
     ) -> None:
+        self._cache.coverage.learn(self._feed.column_kinds)
         apply = partial(self._cache.apply, transactions, flushing=flushing, is_repeat=is_repeat)
         tables = set(self._config.tables).difference(self._refused)
         try:

@@ -11,8 +11,10 @@ from typing import Final, TypeVar
 
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError, PermissionDenied, ResourceExhausted
+from cacheservice.key_filters import prefix_of
 from cacheservice.keys import FOLLOWER_NAMESPACE, RESERVED
 from cacheservice.limits import MAX_BATCH, MAX_INVALIDATED_TAGS
+from cacheservice.tools.follow.coverage import Coverage
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.source import PATIENCE_SECONDS
 from cacheservice.tools.follow.status import REASONS, Status
@@ -35,6 +37,7 @@ class Invalidator:
     def __init__(self, client: Client, status: Status) -> None:
         self.deadline = 0.0
         """A time of `time.monotonic`."""
+        self.coverage = Coverage()
         self._client = client
         self._status = status
         self._runner = asyncio.Runner()
@@ -85,7 +88,7 @@ class Invalidator:
             if each.prefixes and table not in flushes:
                 prefixes.setdefault(table, set()).update(each.prefixes)
         keys, tags = self._invalidate([each for _, each in names])
-        self._call_each(self._client.invalidate_prefix, set().union(*prefixes.values()))
+        self._call_each(self._client.invalidate_prefix, self.coverage.patterns(prefixes))
         for seconds in sorted(set(durations.values())):
             alike = {table for table, each in durations.items() if each == seconds}
             self._flush(alike.difference(flushing) if seconds else alike, seconds)
@@ -136,13 +139,14 @@ class Invalidator:
     def _flush(self, tables: Collection[Table], seconds: int) -> None:
         """Invalidates everything that is mapped to the tables."""
 
-        async def invalidate(prefix: str) -> None:
+        async def invalidate(pattern: str) -> None:
             try:
-                await self._client.invalidate_prefix(prefix, over=seconds or None)
+                await self._client.invalidate_prefix(pattern, over=seconds or None)
             except ResourceExhausted:
                 if not seconds:
                     raise
-                await self._client.invalidate_prefix(prefix)
+                await self._client.invalidate_prefix(pattern)
+                prefix = prefix_of(pattern)
                 _log.warning("invalidated %s at once: the cache has no room for a gradual flush", prefix)
 
         fixed = Names()
@@ -151,7 +155,7 @@ class Invalidator:
                 if not template.fields:
                     for name in template.render({}, None):
                         fixed.add(name, is_tag=template.is_tag)
-        self._call_each(invalidate, {each for table in tables for each in table.prefixes})
+        self._call_each(invalidate, self.coverage.patterns({table: table.prefixes for table in tables}))
         self._invalidate([fixed])
 
     def _note_flush(self, table: Table, seconds: float) -> None:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, Literal, NamedTuple
+from typing import Final
 from urllib.parse import unquote
 
 from cacheservice.client import Client
-from cacheservice.client.spelling import KeyLayout, quote_if_ambiguous, spell, spell_column
+from cacheservice.client.spelling import KeyLayout
 from cacheservice.errors import PermissionDenied, format_key
-from cacheservice.tools.follow.mapping import Table, Template
+from cacheservice.key_filters import FIELD_TYPES
+from cacheservice.tools.follow.kinds import ANYTHING, ColumnKind, Kinds, spellings
+from cacheservice.tools.follow.mapping import Template
 from cacheservice.tools.follow.problems import Problem
 
 SAMPLE_ENTRIES: Final = 10_000
@@ -20,55 +22,9 @@ _SAMPLE_SECONDS: Final = 15
 """For each prefix. A scan for a rare one passes all other keys."""
 _EXAMPLES: Final = 5
 
-Kind = Literal["integer", "decimal", "boolean", "uuid", "bytes", "date", "timestamp", "enum", "text"]
-KINDS: Final[dict[str, Kind]] = {
-    "int2": "integer",
-    "int4": "integer",
-    "int8": "integer",
-    "numeric": "decimal",
-    "bool": "boolean",
-    "uuid": "uuid",
-    "bytea": "bytes",
-    "date": "date",
-    "timestamp": "timestamp",
-    "timestamptz": "timestamp",
-    "enum": "enum",
-}
-"""By type, as PostgreSQL names it. All other types count as text."""
-
-_DATE: Final = r"[0-9]{4,}-[0-9]{2}-[0-9]{2}( BC)?|-?infinity"
-_UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
-_PATTERNS: Final[dict[tuple[Kind, str], str]] = {
-    ("integer", "text"): r"0|-?[1-9][0-9]*",
-    ("decimal", "text"): r"-?(0|[1-9][0-9]*)(\.[0-9]+)?|NaN|-?Infinity",
-    ("uuid", "text"): _UUID,
-    ("uuid", "hex"): r"[0-9a-f]{32}",
-    ("uuid", "uuid"): _UUID,
-    ("bytes", "text"): r"\\x([0-9a-f]{2})*",
-    ("bytes", "hex"): r"([0-9a-f]{2})*|''",
-    ("date", "text"): _DATE,
-    ("date", "date"): _DATE,
-    ("timestamp", "text"): r"[-0-9]{10,} [0-9:]{8}(\.[0-9]+)?(\+00)?( BC)?|-?infinity",
-    ("timestamp", "date"): _DATE,
-    ("text", "lower"): r"[^A-Z]*",
-}
-"""What a column of a kind can put into a placeholder with a format. All others can put anything there."""
 _UNDECLARED: Final = r"'-?[0-9.]+'|[A-Z]\w*\(([A-Z][A-Z0-9_]*|'.*')\)|(UUID|Decimal|date)\([-.0-9a-f]+\)"
 """How `cached` spells arguments without a declared type. A text column could hold that, but hardly does."""
 _SHORTENED: Final = re.compile(r"#[0-9a-f]{64}\Z")
-
-
-class ColumnKind(NamedTuple):
-    """The values that a column can have."""
-
-    kind: Kind
-    is_nullable: bool = False
-    labels: Sequence[str] = ()
-    """Those of an enum."""
-
-
-Kinds = Mapping[Table, Mapping[str, ColumnKind]]
-"""The kinds of each table's mapped columns."""
 
 
 class Reach:
@@ -111,14 +67,10 @@ def _pattern(
 ) -> re.Pattern[str]:
     pattern = re.escape(literals[0])
     for field, literal in zip(template.fields, literals[1:], strict=True):
-        column, end = columns.get(field.column, ColumnKind("text", True)), re.escape(literal) or r"\Z"
-        labels = ("t", "f") if column.kind == "boolean" else column.labels
-        texts = {text for label in labels for text in spell_column(label, field.format)}
-        choices = [*map(re.escape, {*texts, *map(quote_if_ambiguous, texts)})] or [
-            _PATTERNS.get((column.kind, field.format or "text"), f"(?!({_UNDECLARED}){end}).*")
-        ]
-        if column.is_nullable:
-            choices += [spell(None)] if null is None else [spell(None), re.escape(null)]
+        type_name, labels, nulls = spellings(columns.get(field.column, ANYTHING), field.format, null)
+        choices, end = [*map(re.escape, labels | nulls)], re.escape(literal) or r"\Z"
+        if type_name:
+            choices.append(f"(?!({_UNDECLARED}){end}).*" if type_name == "text" else FIELD_TYPES[type_name])
         pattern += f"({'|'.join(choices)}){re.escape(literal)}"
     return re.compile(pattern, re.DOTALL)
 

@@ -6,9 +6,9 @@ from collections.abc import Container, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
+from cacheservice.tools.follow.kinds import Kinds
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.problems import Problem
-from cacheservice.tools.follow.sample import Kinds
 from cacheservice.tools.follow.transactions import Transaction
 
 PATIENCE_SECONDS: Final = 2.0
@@ -51,6 +51,10 @@ class Feed(Protocol):
     @property
     def problems(self) -> list[Problem]:
         """What keeps tables from being followed exactly, as of the last `poll`."""
+
+    @property
+    def column_kinds(self) -> Kinds:
+        """Which values the mapped columns can have, as of the commits taken. A change makes a new object."""
 
     def receive(self, until: float, skipped: Container[Table]) -> bool:
         """Reads until a time of `time.monotonic`. Returns whether it has read all that has arrived.

@@ -27,7 +27,7 @@ Check = Callable[..., Any]
 PLAIN = "CREATE TABLE t (id int PRIMARY KEY, x int);"
 GENERATED = "g int GENERATED ALWAYS AS (id + 1) STORED"
 PARTITIONED = "PARTITION BY LIST (id); CREATE TABLE t1 PARTITION OF t DEFAULT;"
-NOTE = "each UPDATE and DELETE invalidates all keys under t:\nready"
+NOTE = "each UPDATE and DELETE invalidates all its keys under t:\nready"
 PUBLISH = "ALTER PUBLICATION cacheservice"
 
 

@@ -102,6 +102,19 @@ def test_row_changes_and_statements_remove_their_entries(
     assert follower.flushes().keys() == {"gap", "unknown_event", "truncate", "column_change", "schema_change"}
 
 
+def test_a_flush_removes_only_what_the_templates_can_spell(
+    database: Mysql, cache: SyncClient, follow: Follow
+) -> None:
+    cache.set("user:42:cart", b"kept")
+    follower = follow()
+    assert cache.get("user:42:cart") == b"kept"
+    for statement, expected in {
+        "TRUNCATE users": "user:42",
+        "ALTER TABLE users MODIFY id enum('ann')": "user:42 user:ann",
+    }.items():
+        assert removed(cache, follower, database, statement, "user:42 user:42:cart user:ann") == expected
+
+
 def test_a_migration_flushes_what_it_may_have_changed(database: Mysql) -> None:
     database.sql("ALTER TABLE users ADD s varchar(9) DEFAULT 'abc', ADD e enum('a'), ADD d decimal(5, 2)")
     alter = "ALTER TABLE users"

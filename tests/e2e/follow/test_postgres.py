@@ -86,6 +86,22 @@ def test_old_and_new_rows_invalidate_exactly_their_entries(
     assert follower.metric("flushes_total", reason="large_transaction") == 1
 
 
+def test_a_flush_removes_only_what_the_templates_can_spell(
+    database: Postgres, cache: SyncClient, follow: Follow
+) -> None:
+    database.sql("CREATE TYPE plan AS ENUM ('free'); ALTER TABLE users ADD plan plan, REPLICA IDENTITY FULL")
+    cache.set("user:42:cart", b"kept")
+    follower = follow('tables.users.keys = ["user:{id}", "plan:{plan}"]')
+    assert cache.get("user:42:cart") == b"kept"
+    keys = "user:42 user:42:cart user:2026-01-02 plan:pro plan:lock"
+    for statement, expected in {
+        "TRUNCATE users": "user:42",
+        "ALTER TYPE plan ADD VALUE 'pro'; TRUNCATE users": "user:42 plan:pro",
+        "ALTER TABLE users ALTER id TYPE date USING NULL": "user:42 user:2026-01-02 plan:pro",
+    }.items():
+        assert removed(cache, follower, database, statement, keys) == expected, statement
+
+
 def test_values_do_not_depend_on_the_settings_of_the_role(
     database: Postgres, cache: SyncClient, follow: Follow
 ) -> None:

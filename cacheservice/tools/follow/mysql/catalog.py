@@ -9,12 +9,12 @@ from typing import Any, Final, NamedTuple
 
 import pymysql
 
+from cacheservice.tools.follow.kinds import ANYTHING, KINDS, ColumnKind, Kinds
 from cacheservice.tools.follow.mapping import Field, Table
 from cacheservice.tools.follow.mysql.columns import Definition
 from cacheservice.tools.follow.mysql.database import Database
 from cacheservice.tools.follow.mysql.statements import Name
 from cacheservice.tools.follow.problems import Problem, brace_problems, collation_problems, fields_of, misfit
-from cacheservice.tools.follow.sample import KINDS, ColumnKind
 from cacheservice.tools.follow.source import CannotFollow
 
 _TYPES: Final = {
@@ -149,6 +149,11 @@ class Catalog:
             self.columns[table] = {}
             self._read(table)
         self.problems = list(dict.fromkeys(self.problems))
+        self.kinds: Kinds = {
+            table: dict.fromkeys(self.definitions[table], ANYTHING)
+            | {name: column.kind for name, column in columns.items()}
+            for table, columns in self.columns.items()
+        }
 
     def cascade(self, parent: Name, changed: frozenset[str] | None) -> set[Table]:
         """Returns the mapped tables that an update of these columns can reach. None is a delete."""

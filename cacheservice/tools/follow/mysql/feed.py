@@ -9,6 +9,7 @@ from typing import Final
 
 import pymysql
 
+from cacheservice.tools.follow.kinds import Kinds
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.mysql.backlog import Backlog
 from cacheservice.tools.follow.mysql.catalog import (
@@ -22,7 +23,6 @@ from cacheservice.tools.follow.mysql.database import Database, Stream, connectio
 from cacheservice.tools.follow.mysql.events import HEADER_BYTES
 from cacheservice.tools.follow.mysql.reach import Reach
 from cacheservice.tools.follow.problems import Problem
-from cacheservice.tools.follow.sample import Kinds
 from cacheservice.tools.follow.source import INDIRECT, CannotFollow
 from cacheservice.tools.follow.transactions import Transaction
 
@@ -70,10 +70,7 @@ class MysqlSource:
 
     def column_kinds(self, tables: Sequence[Table]) -> Kinds:
         with closing(Database(self._parameters)) as database:
-            return {
-                table: {name: column.kind for name, column in columns.items()}
-                for table, columns in Catalog(database, tables).columns.items()
-            }
+            return Catalog(database, tables).kinds
 
     @contextmanager
     def open(self, tables: Sequence[Table]) -> Iterator[MysqlFeed]:
@@ -123,6 +120,10 @@ class MysqlFeed:
     @property
     def problems(self) -> list[Problem]:
         return self._setting_problems + self._backlog.catalog.problems
+
+    @property
+    def column_kinds(self) -> Kinds:
+        return self._backlog.catalog.kinds
 
     def receive(self, until: float, skipped: Container[Table]) -> bool:
         self._backlog.skipped = skipped

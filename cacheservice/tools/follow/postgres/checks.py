@@ -243,7 +243,9 @@ def _narrow_identity(table: Table, text: str, identity: set[str], obstacle: str)
         return Problem(f"{text}; give it a primary key")
     inexact = [each for each in table.templates if any(field.column not in identity for field in each.fields)]
     prefixes = " ".join(sorted({prefix for each in inexact for prefix in table.prefixes_of(each)}))
-    return Problem(f"{text}. So each UPDATE and DELETE invalidates all keys under {prefixes}", is_note=True)
+    return Problem(
+        f"{text}. So each UPDATE and DELETE invalidates all its keys under {prefixes}", is_note=True
+    )
 
 
 def _publication_problems(tree: list[Definition], publication: str, version: int) -> Iterator[Problem]:

@@ -13,14 +13,14 @@ from typing import Final
 import psycopg2
 from psycopg2.errors import LockNotAvailable
 
+from cacheservice.tools.follow.kinds import Kinds
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.postgres import checks
 from cacheservice.tools.follow.postgres.backlog import Backlog, Snapshot
 from cacheservice.tools.follow.postgres.catalog import Column, Definition, read_catalog, read_fingerprints
 from cacheservice.tools.follow.postgres.database import Database, Stream, connection_parameters, libpq_url
-from cacheservice.tools.follow.postgres.kinds import read_kinds
+from cacheservice.tools.follow.postgres.kinds import kinds_in, read_kinds
 from cacheservice.tools.follow.problems import Problem
-from cacheservice.tools.follow.sample import Kinds
 from cacheservice.tools.follow.source import INDIRECT, PATIENCE_SECONDS, CannotFollow
 from cacheservice.tools.follow.transactions import Transaction
 
@@ -105,6 +105,7 @@ class PostgresFeed:
         self.start, before = self._create_slot()
         self._unstreamed = list(filter(before.sees, database.running_xids()))
         """Transactions that committed before the slot, and were not visible yet."""
+        self.column_kinds: Kinds = {}
         self._backlog = Backlog(self.start)
         self._polled: Snapshot | None = None
         self._fingerprints: dict[Table, str] = {}
@@ -146,7 +147,8 @@ class PostgresFeed:
 
     def take_visible(self) -> list[Transaction]:
         visible, migrations = self._backlog.take_visible(self._database.snapshot()), Transaction()
-        if any(each.held for each in visible):
+        # A flush must cover the labels that an enum has gained since the last poll.
+        if any(each.held or _flushes(each) for each in visible):
             self._refresh_catalog(migrations)
             for each in visible:
                 self._backlog.release_held(each)
@@ -229,7 +231,8 @@ class PostgresFeed:
             self._problems[table] = checks.table_problems(
                 table, tree, self._publication, self._database.version
             )
-            self._backlog.columns[table] = checks.spellable_columns(table, tree)
+            spellable = self._backlog.columns[table] = checks.spellable_columns(table, tree)
+            self.column_kinds = {**self.column_kinds, table: kinds_in(tree, spellable)}
             if table in self._unstreamed_tables:
                 changes.flush(table, "not_streamed")
             self._unstreamed_tables.discard(table)
@@ -266,6 +269,10 @@ class PostgresFeed:
             changes.gradual_flushes[table] = "gap"
         elif any(_rewritten(*pair) for pair in kept) or (old and _shape(old[0]) != _shape(new[0])):
             changes.gradual_flushes[table] = "column_change"
+
+
+def _flushes(commit: Transaction) -> bool:
+    return bool(commit.flushes) or any(each.prefixes for each in commit.names.values())
 
 
 def _publication_of(table: Definition) -> object:

@@ -1,13 +1,14 @@
-"""Reads which values the mapped columns can have, for the sample of the cache's keys."""
+"""Reads which values the mapped columns can have, for flushes and the sample of the cache's keys."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final
 
+from cacheservice.tools.follow.kinds import ANYTHING, KINDS, ColumnKind, Kinds
 from cacheservice.tools.follow.mapping import Table
+from cacheservice.tools.follow.postgres.catalog import Definition
 from cacheservice.tools.follow.postgres.database import Database
-from cacheservice.tools.follow.sample import KINDS, ColumnKind, Kinds
 
 _QUERY: Final = """
 SELECT attname, regexp_replace(typoutput::text, '_?out$', ''), NOT attnotnull AS is_nullable,
@@ -17,6 +18,16 @@ JOIN pg_attribute ON attrelid = c.oid JOIN pg_type t ON t.oid = atttypid
 WHERE nspname = %s AND relname = %s
 """
 """A type is named after its output function, which for a domain is that of its base type."""
+
+
+def kinds_in(tree: list[Definition], spellable: Container[str]) -> dict[str, ColumnKind]:
+    """Applications spell a column that does not fit its placeholder in some unknown way."""
+    kinds = {}
+    for name, column in tree[0].columns.items() if tree else ():
+        labels = [each.partition(" ")[2] for each in column.labels if column.type == "enum"]
+        kind = ColumnKind(KINDS.get(column.type, "text"), not column.is_not_null, labels)
+        kinds[name] = kind if name in spellable else ANYTHING
+    return kinds
 
 
 def read_kinds(database: Database, tables: Iterable[Table]) -> Kinds:

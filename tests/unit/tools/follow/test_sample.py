@@ -12,8 +12,9 @@ import pytest
 from django.db.models import IntegerChoices, TextChoices
 
 from cacheservice.client.loading.decorator import CallKeys
+from cacheservice.tools.follow.kinds import ColumnKind, Kind
 from cacheservice.tools.follow.mapping import parse_mapping
-from cacheservice.tools.follow.sample import ColumnKind, Kind, Reach
+from cacheservice.tools.follow.sample import Reach
 
 
 class Plan(Enum):
