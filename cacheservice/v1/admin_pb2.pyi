@@ -1363,7 +1363,7 @@ class ForgetResponse(_message.Message):
     AWAITED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The nodes for which keys are still refused."""
+        """The nodes for which keys or locks are still refused."""
 
     def __init__(
         self,

@@ -93,7 +93,9 @@ class _LockKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LockKind.Val
     LOCK_KIND_UNSPECIFIED: _LockKind.ValueType  # 0
     """The entry is no lock."""
     LOCK_KIND_EXCLUSIVE: _LockKind.ValueType  # 1
-    """The lock must not have two holders."""
+    """The lock must not have two holders. Where it may have one behind a network partition, the write fails with
+    UNAVAILABLE, reason LOCK_UNAVAILABLE.
+    """
     LOCK_KIND_BEST_EFFORT: _LockKind.ValueType  # 2
     """The lock only spares work, such as a query, so a second holder is better than none."""
 
@@ -103,7 +105,9 @@ class LockKind(_LockKind, metaclass=_LockKindEnumTypeWrapper):
 LOCK_KIND_UNSPECIFIED: LockKind.ValueType  # 0
 """The entry is no lock."""
 LOCK_KIND_EXCLUSIVE: LockKind.ValueType  # 1
-"""The lock must not have two holders."""
+"""The lock must not have two holders. Where it may have one behind a network partition, the write fails with
+UNAVAILABLE, reason LOCK_UNAVAILABLE.
+"""
 LOCK_KIND_BEST_EFFORT: LockKind.ValueType  # 2
 """The lock only spares work, such as a query, so a second holder is better than none."""
 Global___LockKind: _TypeAlias = LockKind  # noqa: Y015

@@ -146,7 +146,8 @@ type LockKind int32
 const (
 	// The entry is no lock.
 	LockKind_LOCK_KIND_UNSPECIFIED LockKind = 0
-	// The lock must not have two holders.
+	// The lock must not have two holders. Where it may have one behind a network partition, the write fails with
+	// UNAVAILABLE, reason LOCK_UNAVAILABLE.
 	LockKind_LOCK_KIND_EXCLUSIVE LockKind = 1
 	// The lock only spares work, such as a query, so a second holder is better than none.
 	LockKind_LOCK_KIND_BEST_EFFORT LockKind = 2
