@@ -8,16 +8,18 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import asdict
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Annotated
 
 import typer
 
-from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, open_client, with_tls_flags
+from cacheservice.cli.connecting import open_client, with_tls_flags
+from cacheservice.cli.evictions import EvictionCheck, Verdict
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
@@ -29,8 +31,7 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
-from cacheservice.cli.transfer import RATE_OPTION, run_transfer
-from cacheservice.client import Client
+from cacheservice.cli.transfer import RATE_OPTION, run_transfer, warn
 from cacheservice.client.cluster.placement import is_among
 from cacheservice.clock import SystemClock
 from cacheservice.tools.backups import (
@@ -41,8 +42,7 @@ from cacheservice.tools.backups import (
     UnusableBackup,
     created,
 )
-from cacheservice.v1.admin_pb2 import StatsRequest
-from cacheservice.v1.cluster_pb2 import KeySet
+from cacheservice.tools.importers.arrivals import Arrivals
 
 _TIMEOUT_SECONDS = 30.0
 _PIPE = "-"
@@ -105,14 +105,14 @@ def restore(
     """Write the entries of a backup into a cluster of any size. Existing entries are kept.
 
     The whole file is verified before the first write. The exit code is 1 if entries were refused, or if
-    entries of a journaled, strict or noeviction namespace were evicted.
+    restored entries of a journaled, strict or noeviction namespace were evicted.
     """
     targets = split_targets(target)
 
-    async def work(reader: BackupReader) -> tuple[Restore, Counter[str] | None, KeySet]:
+    async def work(reader: BackupReader, arrivals: Arrivals) -> tuple[Restore, Counter[str] | None, Verdict]:
         async with open_client(targets, timeout=_TIMEOUT_SECONDS) as client:
             retained = (await client.nodes.topology()).retained_keys
-            before = await _evictions(client)
+            evictions = await EvictionCheck.begin(client, arrivals)
             transfer = Restore(
                 client,
                 reader,
@@ -121,36 +121,34 @@ def restore(
                 overwrite=overwrite,
                 rate=rate,
                 namespaces=retained.exceptions,
+                arrivals=arrivals,
             )
             await run_transfer(
                 "restore", transfer, None, lambda: transfer.tally.total / reader.entries, show=not json
             )
-            after = await _evictions(client)
-            if before is None or after is None:
-                return transfer, None, retained
-            # For each node, so that one that has restarted or left hides no evictions of the others.
-            grown = (counts - before.get(node, Counter()) for node, counts in after.items())
-            return transfer, sum(grown, Counter[str]()), retained
+            verdict = await evictions.end(partial(is_among, keys=retained), lambda: not transfer.is_complete)
+            return transfer, evictions.by_namespace, verdict
 
     started_at = time.monotonic()
     try:
-        with _source(file) as opened:
+        with _source(file) as opened, closing(Arrivals()) as arrivals:
             reader = BackupReader(opened)
             if check:
                 _print_contents(file, reader, json)
                 return
-            done, evicted, retained = run(work(reader))
+            done, evicted, verdict = run(work(reader, arrivals))
     except UnusableBackup as error:
         fail(f"{file} cannot be restored: {error}")
     except OSError as error:
         fail(f"cannot read {file}: {error.strerror or error}")
     _print_restored(done, evicted, time.monotonic() - started_at, json)
+    warn(verdict.warnings)
     if not done.is_complete:
         fail("stopped before the end: run it again")
     if done.tally.left_out_count:
         fail(f"{_entries(done.tally.left_out_count)} could not be restored")
-    if lost := [_label(name) for name in sorted(evicted or ()) if is_among(f"{name}:", retained)]:
-        fail(f"entries that cannot be loaded again were evicted from {', '.join(lost)} (see max_memory)")
+    if verdict.problems:
+        fail("\nerror: ".join(verdict.problems))
 
 
 def _destination(file: str, *, overwrite: bool, as_json: bool) -> AbstractContextManager[IO[bytes]]:
@@ -178,18 +176,6 @@ def _source(file: str) -> Iterator[IO[bytes]]:
             copy = stack.enter_context(TemporaryFile())
             shutil.copyfileobj(opened, copy)
             yield copy
-
-
-async def _evictions(client: Client) -> dict[str, Counter[str]] | None:
-    """Returns each node's evictions by namespace; None if a node does not respond."""
-    topology = await client.nodes.topology()
-    request = StatsRequest()
-    found, failures = await AllNodes(client, topology).ask(
-        topology, lambda node: node.Stats(request, timeout=TIMEOUT_SECONDS)
-    )
-    if failures:
-        return None
-    return {stats.node_id: Counter(stats.evictions_by_namespace) for stats in found.values()}
 
 
 def _print_contents(file: str, reader: BackupReader, as_json: bool) -> None:
@@ -240,11 +226,6 @@ def _print_restored(done: Restore, evicted: Counter[str] | None, seconds: float,
             print(f"{tally.gone:,} not restored: expired since the backup")
     for reason, named in tally.left_out.items():
         print(f"{named.count:,} not restored, such as {printable(named.example)}: {reason}", file=sys.stderr)
-    if evicted is None:
-        print(
-            "cannot tell whether entries were evicted: some nodes returned no statistics",
-            file=sys.stderr,
-        )
 
 
 def _label(namespace: str) -> str:

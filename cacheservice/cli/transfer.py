@@ -9,6 +9,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple, Protocol
@@ -19,6 +20,7 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 
 from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, fetch_topology, open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
+from cacheservice.cli.evictions import EvictionCheck, Verdict
 from cacheservice.cli.output import (
     DEFAULT_TARGET,
     STOPPED_MESSAGE,
@@ -35,6 +37,7 @@ from cacheservice.cli.tables import print_table
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
 from cacheservice.tools.importers.addresses import redis_address
+from cacheservice.tools.importers.arrivals import Arrivals
 from cacheservice.tools.importers.copier import Copier
 from cacheservice.tools.importers.importer import Importer, ResumeFile, batch_keys
 from cacheservice.tools.importers.key_rules import KeyRules
@@ -99,13 +102,17 @@ def import_(
             help="Warn instead of failing if the source may be incomplete, such as one shard's file.",
         ),
     ] = False,
+    allow_eviction: Annotated[
+        bool,
+        typer.Option("--allow-eviction", help="Warn instead of failing if imported entries were evicted."),
+    ] = False,
     target: Target = DEFAULT_TARGET,
     json: Json = False,
 ) -> None:
     """Import entries with their times to live from Redis or Valkey, while it and the cluster are in use.
 
-    Entries that the cluster already has are kept. The exit code is 1 if something was left out or not
-    read, or if it was stopped.
+    Entries that the cluster already has are kept. The exit code is 1 if something was left out, not
+    read or evicted again, or if it was stopped.
     """
     rules = key_rules(match, rename)
     name, opened, database = _open_source(source, rules.selects, batch_keys(rate), database)
@@ -118,18 +125,24 @@ def import_(
         raise
     client = open_client(split_targets(target), timeout=_CLIENT_TIMEOUT_SECONDS)
     writer = EntryWriter(client, SystemClock(), overwrite=overwrite)
-    importer = Importer(opened, writer, rules, start=position, tally=tally, rate=rate)
+    arrivals = _open_arrivals(file, position)
+    importer = Importer(opened, writer, rules, start=position, tally=tally, rate=rate, arrivals=arrivals)
 
-    async def work() -> None:
+    async def work() -> Verdict:
         async with client:
+            evictions = await EvictionCheck.begin(client, arrivals)
             await run_transfer("import", importer, file, opened.progress, show=not json)
+            found = await evictions.end(lambda _: not allow_eviction, lambda: importer.is_stopped)
         if file is not None and not importer.is_stopped:
             file.remove()
+        return found
 
     started_at = time.monotonic()
     problems: list[str] = []
+    verdict = Verdict(0, [], [])
     try:
-        run(work())
+        with closing(arrivals):
+            verdict = run(work())
     except SourceFailed as error:
         problems.append(f"{name}: {error}")
     except OSError as error:
@@ -149,18 +162,28 @@ def import_(
         problems.append(STOPPED_MESSAGE)
     elif tally.left_out_count and not problems:
         problems.append(f"{pluralize(tally.left_out_count, 'key')} of {tally.total:,} could not be imported")
-    gaps, warnings = list(opened.gaps), list(opened.warnings)
+    problems += [f"{each}. If they can be loaded again, add --allow-eviction" for each in verdict.problems]
+    gaps, warnings = list(opened.gaps), [*opened.warnings, *verdict.warnings]
     # Unread databases are no problem if the user chose a database, unless that one is empty.
     if opened.other_databases and (database is None or not tally.total):
         how = "in the address, as in redis://HOST:PORT/0" if "://" in name else "with --database"
         gaps.append(f"{unread_databases(opened.other_databases)}: name the one to import {how}")
     (warnings if partial else problems).extend(gaps)
     if has_begun:
-        print_tally(tally, opened.other_databases, time.monotonic() - started_at, json, problems, warnings)
-    for warning in warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+        seconds = time.monotonic() - started_at
+        print_tally(tally, opened.other_databases, seconds, json, problems, warnings, verdict.evicted)
+    warn(warnings)
     if problems:
         fail("\nerror: ".join(problems))
+
+
+def warn(warnings: Sequence[str]) -> None:
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+
+
+def _open_arrivals(file: ResumeFile | None, position: Position | None) -> Arrivals:
+    return Arrivals() if file is None else Arrivals(file.arrivals_path, resumes=position is not None)
 
 
 def print_tally(
@@ -170,16 +193,18 @@ def print_tally(
     as_json: bool,
     problems: Sequence[str] = (),
     warnings: Sequence[str] = (),
+    evicted: int = 0,
 ) -> None:
     """Prints the number of keys by import outcome. Only JSON includes `problems` and `warnings`."""
     if as_json:
         figures = {"other_databases": dict(other_databases), "seconds": round(seconds, 3)}
         verdict = {"complete": not problems, "problems": list(problems), "warnings": list(warnings)}
-        print_json({**tally.as_json(), **figures, **verdict})
+        print_json({**tally.as_json(), "evicted": evicted, **figures, **verdict})
         return
     rows: list[tuple[str, int, str]] = [
         ("imported", tally.imported, "-"),
         ("kept, as the cluster had them already", tally.kept, "-"),
+        ("of those, evicted since", evicted, "-"),
         ("expired, removed or invalidated at the source", tally.gone, "-"),
         ("not selected", tally.not_selected, "-"),
         *((f"left out: {reason}", named.count, named.example) for reason, named in tally.left_out.items()),
@@ -251,38 +276,51 @@ def copy(
     """Copy entries with their times to live and tags to another cluster, while both are in use.
 
     A newer entry in the target is kept. Journaled, strict and noeviction namespaces are skipped unless
-    --prefix names one. The exit code is 1 if entries may be missing, or if it was stopped.
+    --prefix names one. The exit code is 1 if entries may be missing, or if it was stopped. Entries that the
+    target has evicted again are a warning, except in those namespaces.
     """
     sources, targets = split_targets(source, "--from"), split_targets(target, "--to")
     file = None if resume is None else ResumeFile(resume, [source, target, prefix, all_namespaces])
     position, tally = load_checkpoint(file)
 
-    async def work() -> Copier:
+    async def work(arrivals: Arrivals) -> tuple[Copier, Verdict]:
         async with (
             open_client(sources, timeout=_CLIENT_TIMEOUT_SECONDS) as old,
             open_client(targets, timeout=_CLIENT_TIMEOUT_SECONDS) as new,
         ):
             await _check_distinct_clusters(old, new)
             copier = Copier(
-                old, new, prefix, start=position, tally=tally, rate=rate, all_namespaces=all_namespaces
+                old,
+                new,
+                prefix,
+                start=position,
+                tally=tally,
+                rate=rate,
+                all_namespaces=all_namespaces,
+                arrivals=arrivals,
             )
             total = None if prefix else await _estimate_entries(old)
 
             def done() -> float:
                 return min(1.0, copier.tally.total / total) if total else 0.0
 
+            evictions = await EvictionCheck.begin(new, arrivals)
             await run_transfer("copy", copier, file, done, show=not json)
-            return copier
+            return copier, await evictions.end(copier.is_retained, lambda: not copier.is_complete)
 
     started_at = time.monotonic()
-    copier = run(work(), "--from or --to")
+    with closing(_open_arrivals(file, position)) as arrivals:
+        copier, verdict = run(work(arrivals), "--from or --to")
     _print_copied(copier, time.monotonic() - started_at, json)
+    warn(verdict.warnings)
     if not copier.is_complete:
         fail(STOPPED_MESSAGE)
     if file is not None:
         file.remove()
     if copier.unreachable or copier.tally.left_out_count:
-        fail("entries may be missing: run it again")
+        verdict.problems.append("entries may be missing: run it again")
+    if verdict.problems:
+        fail("\nerror: ".join(verdict.problems))
 
 
 async def _check_distinct_clusters(old: Client, new: Client) -> None:

@@ -37,6 +37,7 @@ from cacheservice.errors import (
 )
 from cacheservice.keys import NamespaceCounts
 from cacheservice.node.collections.hashes import PackedHash
+from cacheservice.tools.importers.arrivals import Arrivals, arrival
 from cacheservice.tools.importers.retries import call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
@@ -162,6 +163,7 @@ class Restore:
         overwrite: bool = False,
         rate: int | None = None,
         namespaces: Iterable[str] = (),
+        arrivals: Arrivals | None = None,
     ) -> None:
         """With `overwrite`, entries of the backup replace those of the cluster.
 
@@ -173,6 +175,7 @@ class Restore:
         self._client = client
         self._nodes = client.nodes
         self._backup = backup
+        self._arrivals = arrivals
         self._clock = clock
         self._prefix = prefix
         self._overwrite = overwrite
@@ -229,10 +232,10 @@ class Restore:
                     continue
                 self.tally.leave_out(reason_of(error), entry.key)
                 return
-            if response is None:
+            if request is None or response is None:
                 self.tally.gone += 1
             else:
-                self._count(entry.key, response)
+                self._count([(request, response)])
             return
 
     async def _pieces(self, start: Mark) -> AsyncIterator[bytes]:
@@ -293,6 +296,7 @@ class Restore:
             halves = requests[: len(requests) // 2], requests[len(requests) // 2 :]
             return [request for half in halves for request in await self._write(half, may_retry=may_retry)]
         retries: list[driver_pb2.SetRequest] = []
+        answered: list[tuple[driver_pb2.SetRequest, driver_pb2.SetResponse]] = []
         for request, result in zip(requests, response.results, strict=True):
             if result.HasField("error"):
                 refusal = from_status(result.error)
@@ -301,15 +305,19 @@ class Restore:
                 else:
                     self.tally.leave_out(reason_of(refusal), request.key)
             else:
-                self._count(request.key, result.response)
+                answered.append((request, result.response))
+        self._count(answered)
         return retries
 
-    def _count(self, key: str, response: driver_pb2.SetResponse) -> None:
-        if response.outcome == pb.SET_OUTCOME_STORED:
-            self.tally.imported += 1
-            self.restored.add(key)
-        else:
-            self.tally.kept += 1
+    def _count(self, writes: Sequence[tuple[driver_pb2.SetRequest, driver_pb2.SetResponse]]) -> None:
+        for request, response in writes:
+            if response.outcome == pb.SET_OUTCOME_STORED:
+                self.tally.imported += 1
+                self.restored.add(request.key)
+            else:
+                self.tally.kept += 1
+        if self._arrivals is not None:
+            self._arrivals.add([arrival(request.key, request.ttl_seconds) for request, _ in writes])
 
 
 def _is_expired_hash(packed: bytes, wall_ms: int) -> bool:

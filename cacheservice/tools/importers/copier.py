@@ -28,6 +28,7 @@ from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, ResourceExhausted, WrongKind
 from cacheservice.keys import namespace_of
+from cacheservice.tools.importers.arrivals import Arrival, Arrivals, arrival
 from cacheservice.tools.importers.retries import RETRIED, call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
@@ -67,6 +68,7 @@ class _CopiedEntry:
     source_version: int = 0
     """Source version to which the outcome applies; 0 if the entry needs a retry."""
     target_version: int = 0
+    arrival: Arrival | None = None
 
 
 @dataclass(slots=True)
@@ -115,6 +117,7 @@ class Copier:
         tally: KeyTally | None = None,
         rate: float | None = None,
         all_namespaces: bool = False,
+        arrivals: Arrivals | None = None,
     ) -> None:
         """`start` and `tally` resume an interrupted copy. `rate` limits the entries per second."""
         self.position = start or {_TOKEN: ""}
@@ -129,6 +132,7 @@ class Copier:
         self._target = target
         self._prefix = prefix
         self._all_namespaces = all_namespaces
+        self._arrivals = arrivals
         self._retained: list[KeySet] = []
         self._pacer = Pacer(rate)
         self._page_entries = batch_size(rate, MAX_PAGE_ENTRIES)
@@ -145,11 +149,10 @@ class Copier:
         If the source rejects `position`, the scan restarts, and entries already copied are counted again as
         kept. Raises CacheServiceError if a cluster is unavailable for a minute.
         """
-        if not self._all_namespaces:
-            self._retained = [
-                (await call_with_retries(each.nodes.topology)).retained_keys
-                for each in (self._source, self._target)
-            ]
+        self._retained = [
+            (await call_with_retries(each.nodes.topology)).retained_keys
+            for each in (self._source, self._target)
+        ]
         while True:
             try:
                 await self._run(on_page)
@@ -188,9 +191,13 @@ class Copier:
             listed = await self._list(position, count)
         return _Page(position, listed.next_page_token, dict.fromkeys(entry.key for entry in listed.entries))
 
+    def is_retained(self, key: str) -> bool:
+        """Whether the key's namespace is journaled, strict or noeviction in either cluster."""
+        return any(is_among(key, each) for each in self._retained)
+
     def _skips(self, key: str) -> bool:
         is_named = bool(self._prefix) and namespace_of(f"{self._prefix}:") == namespace_of(key)
-        return not is_named and any(is_among(key, each) for each in self._retained)
+        return not (is_named or self._all_namespaces) and self.is_retained(key)
 
     async def _copy_page(self, page: _Page) -> None:
         left = selected = [key for key in page.keys if not self._skips(key)]
@@ -214,6 +221,7 @@ class Copier:
         for entry in found:
             state = states[entry.key]
             copy = page.copies.setdefault(entry.key, _CopiedEntry())
+            copy.arrival = None if entry.expired_seconds else arrival(entry.key, entry.ttl_seconds)
             if isinstance(state, CacheServiceError):
                 _record_error(copy, entry.version, state)
             elif not (state.version or state.is_free):
@@ -370,6 +378,9 @@ class Copier:
                 self.tally.kept += 1
             else:
                 self.tally.leave_out(copy.outcome, key)
+        if self._arrivals is not None:
+            there = [copy for copy in page.copies.values() if copy.outcome in (_COPIED, _KEPT)]
+            self._arrivals.add([copy.arrival for copy in there if copy.arrival is not None])
         self.position = {_TOKEN: page.next_token}
         self.is_complete = not page.next_token
 

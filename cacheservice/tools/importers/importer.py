@@ -20,6 +20,7 @@ from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.client.values.keys import checked_key
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.keys import to_text
+from cacheservice.tools.importers.arrivals import Arrivals
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.source import (
     MAX_BATCH_KEYS,
@@ -66,6 +67,7 @@ class Importer:
         start: Position | None = None,
         tally: KeyTally | None = None,
         rate: float | None = None,
+        arrivals: Arrivals | None = None,
     ) -> None:
         """`start` and `tally` resume an interrupted import. `rate` limits the entries per second."""
         self.position = start
@@ -76,6 +78,7 @@ class Importer:
         self._source = source
         self._writer = writer
         self._rules = rules
+        self._arrivals = arrivals
         self._pacer = Pacer(rate)
         self._on_progress: Callable[[], None] = lambda: None
         self._in_flight: deque[tuple[KeyBatch, asyncio.Task[None]]] = deque()
@@ -120,6 +123,8 @@ class Importer:
             await task
             self._in_flight.popleft()
             self.tally.add(batch.tally)
+            if self._arrivals is not None:
+                self._arrivals.add(batch.tally.arrivals)
             self.position = batch.position
             self._on_progress()
 
@@ -251,6 +256,8 @@ class ResumeFile:
     def __init__(self, path: Path, options: Sequence[object]) -> None:
         """`options` identify the run: a checkpoint that was saved with other options is rejected."""
         self._path = path
+        self.arrivals_path = path.with_name(f"{path.name}.arrivals")
+        """The list of the keys that have arrived so far; see arrivals.py."""
         self._options = list(options)
 
     def read(self) -> tuple[Position, KeyTally] | None:
@@ -280,3 +287,4 @@ class ResumeFile:
 
     def remove(self) -> None:
         self._path.unlink(missing_ok=True)
+        self.arrivals_path.unlink(missing_ok=True)

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.tools.importers.arrivals import Arrival
 
 
 @dataclass(slots=True)
@@ -29,6 +30,8 @@ class KeyTally:
     not_selected: int = 0
     left_out: dict[str, KeyCount] = field(default_factory=dict)
     """Selected keys that could not be imported, by reason."""
+    arrivals: list[Arrival] = field(default_factory=list, compare=False, repr=False)
+    """In the tally of one batch of an import: the keys that the cluster has got, or had already."""
 
     @property
     def left_out_count(self) -> int:
@@ -52,7 +55,7 @@ class KeyTally:
             self.leave_out(reason, named.example, named.count)
 
     def as_json(self) -> dict[str, Any]:
-        return asdict(self)
+        return {name: value for name, value in asdict(self).items() if name != "arrivals"}
 
     @staticmethod
     def from_json(values: Mapping[str, Any]) -> KeyTally:

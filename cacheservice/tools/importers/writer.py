@@ -27,6 +27,7 @@ from cacheservice.errors import (
     WrongKind,
 )
 from cacheservice.limits import MAX_TTL_SECONDS
+from cacheservice.tools.importers.arrivals import arrival
 from cacheservice.tools.importers.source import SourceValue
 from cacheservice.tools.importers.tally import KeyTally, reason_of
 from cacheservice.tools.importers.uploads import each_of, upload
@@ -112,10 +113,12 @@ class EntryWriter:
                 why = from_status(result.error)
                 if isinstance(why, AnswerTooLarge | WrongKind):  # Both imply that the key exists.
                     tally.kept += 1
+                    tally.arrivals.append(arrival(key, 0))
                 else:
                     self._record_error(key, why, tally, postponed)
             elif found.outcome in (pb.GET_OUTCOME_HIT, pb.GET_OUTCOME_ABSENT):
                 tally.kept += 1
+                tally.arrivals.append(arrival(key, found.ttl_seconds))
                 if token:  # The entry is due to be refreshed early, from the services' own origin.
                     unwanted[key] = token
             elif token or found.HasField("load_failure"):
@@ -163,7 +166,7 @@ class EntryWriter:
             self._record_error(key, error, tally, postponed)
         else:
             if response is not None:
-                _record_outcome(key, response, tally, postponed)
+                _record_outcome(request, response, tally, postponed)
                 return postponed
             tally.gone += 1
         if not postponed:
@@ -197,7 +200,7 @@ class EntryWriter:
                 if key not in postponed:
                     refused[key] = request.lease_token
             else:
-                _record_outcome(key, result.response, tally, postponed)
+                _record_outcome(request, result.response, tally, postponed)
         await release_leases(self._nodes, refused)
         return postponed
 
@@ -216,12 +219,13 @@ def _ttl_seconds(found: SourceValue, now: int) -> float:
 
 
 def _record_outcome(
-    key: str, response: driver_pb2.SetResponse, tally: KeyTally, postponed: Postponed
+    request: driver_pb2.SetRequest, response: driver_pb2.SetResponse, tally: KeyTally, postponed: Postponed
 ) -> None:
     if response.outcome == pb.SET_OUTCOME_STORED:
         tally.imported += 1
+        tally.arrivals.append(arrival(request.key, request.ttl_seconds))
     elif response.reason == driver_pb2.NOT_STORED_REASON_LEASE_UNKNOWN:
-        postponed[key] = None
+        postponed[request.key] = None
     else:
         tally.kept += 1
 
