@@ -159,6 +159,10 @@ def _merge_completions(shard: Shard, change: Change, held: int, now: int) -> Non
     elif change.patch is None and change.kind != CHECK and held != NO_BASE:  # Otherwise the entry follows.
         shard.completions.apply_replicated(change.key, change.completions, now)  # Keeps retries' ids.
         shard.completions.mark_incomplete(change.key, change.version, now)
+    else:
+        shard.completions.defer(change.key, change.version, change.completions)
+    if shard.completions.deferred:
+        shard.completions.add_deferred(change.key, held, now)
 
 
 def _merge(shard: Shard, change: Change, now: int, has_range_tombstones: bool, cold: bool) -> int:
