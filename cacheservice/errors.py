@@ -60,6 +60,8 @@ RETRY_KEY = "retry"
 """The metadata key of an OutcomeUnknown whose outcome a retry with the same request id may still learn."""
 RECORDS_KEY = "records_ms"
 """The metadata key of an OutcomeUnknown for a fetch: the write was not executed in the last so many ms."""
+REQUEST_ID_KEY = "request_id"
+"""The metadata key of an OutcomeUnknown with which the Python client has given a write up."""
 
 _SHOWN_CHARACTERS = 64
 

@@ -67,6 +67,12 @@ class CollectionHost(Protocol[Value]):
         The times are those of `time.monotonic`. `began` decides the caller's place among the waiters.
         """
 
+    async def recover_pop(self, pop: Pop, request_id: int, began: float, until: float) -> Any:
+        """Fetches the response to a pop whose outcome is unknown. Returns None unless it comes by `until`.
+
+        The elements of a later response are pushed back. `began` is from before the pop was first sent.
+        """
+
     async def undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
         """Pushes popped elements back onto their list; in the background, unless `wait` is true."""
 

@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.errors import (
+    RECORDS_KEY,
     CacheServiceError,
     DeadlineExceeded,
     EntriesLost,
@@ -298,6 +299,8 @@ def _is_final(error: CacheServiceError) -> bool:
 
 def is_inconclusive(error: CacheServiceError) -> bool:
     """Whether an earlier attempt of a write may have been executed, although its retry got this error."""
+    if RECORDS_KEY in error.metadata:
+        return False  # It answers a fetch, which another attempt would not change.
     return (
         isinstance(error, Unavailable | DeadlineExceeded | Overloaded) and type(error) is not TooFewReplicas
     )

@@ -24,6 +24,7 @@ from cacheservice.client.collections.collection import (
     checked_count,
     state_of,
 )
+from cacheservice.client.collections.lost_pops import fetch_response
 from cacheservice.client.host import Pop
 from cacheservice.client.values.arguments import (
     Duration,
@@ -35,6 +36,7 @@ from cacheservice.client.values.arguments import (
 from cacheservice.client.values.codecs import Value
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
+    REQUEST_ID_KEY,
     CacheServiceError,
     InvalidArgument,
     OutcomeUnknown,
@@ -109,7 +111,8 @@ class ValueList(Collection[Value]):
 
         Raises UndecodableValue if the codec cannot decode some. The error's `undecodable` has their bytes,
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
-        no node could tell the result in time, or an earlier call had the same `idempotency_key`.
+        no node could tell the result within `timeout` or the client's timeout; the elements are pushed back
+        if one does later. It also raises that if an earlier call had the same `idempotency_key`.
         """
         request = driver_pb2.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
@@ -120,21 +123,21 @@ class ValueList(Collection[Value]):
         if not seconds >= 0:
             raise InvalidArgument.of("timeout", "0 or more seconds, or None", f"{seconds:g}")
         if seconds == 0:
-            return await self._pop(request)
+            return await self._pop(request, 0)
         began = monotonic()
         until = began + seconds
         is_due = bool(request.options.idempotency_key)  # A duplicate need not wait for its error.
         while is_due or await self._client.wait_for_turn(self.key, began, until):
-            popped = await self._pop(request)
+            popped = await self._pop(request, until)
             if popped or not popped.done or (monotonic() >= until and not is_due):
                 return popped
             is_due = False
         return Popped(True, 0, 0, 0, [])
 
-    async def _pop(self, request: driver_pb2.ListPopRequest) -> Popped[Value]:
+    async def _pop(self, request: driver_pb2.ListPopRequest, until: float) -> Popped[Value]:
         pop = Pop(request)
         try:
-            response = await self._client.pop(pop)
+            response = await self._response_to(pop, until)
             if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
                 raise OutcomeUnknown(
                     f"elements of {format_key(self.key)} were removed, but the response was lost"
@@ -145,6 +148,17 @@ class ValueList(Collection[Value]):
         except BaseException:
             await self._client.undo_pop(pop)
             raise
+
+    async def _response_to(self, pop: Pop, until: float) -> Any:
+        began = monotonic()
+        try:
+            return await self._client.pop(pop)
+        except OutcomeUnknown as error:
+            pop.response, request_id = None, int(error.metadata.get(REQUEST_ID_KEY, 0))
+            response = await self._client.recover_pop(pop, request_id, began, until) if request_id else None
+            if response is None:
+                raise
+            return response
 
     async def range(self, first: int = 0, count: int | None = None) -> list[Value]:
         """Returns the elements from the position `first` on: all, or up to `count` (1 to 10,000).
@@ -256,6 +270,29 @@ class Pops:
         self.undoing[key] = task
         task.add_done_callback(lambda _: self.undoing.get(key) is task and self.undoing.pop(key))
         return task
+
+    async def recover(
+        self,
+        pop: Pop,
+        request_id: int,
+        began: float,
+        until: float,
+        spawn: Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]],
+    ) -> Any:
+        """See `CollectionHost.recover_pop`. Unlike `undo`, it holds no other call back while it fetches."""
+        fetching = spawn(fetch_response(self._write, pop.request, request_id, began, until))
+        try:
+            await asyncio.wait([fetching], timeout=None if until == inf else max(0, until - monotonic()))
+            if fetching.done() and not (fetching.cancelled() or fetching.exception() or pop.is_undone):
+                self._sent += 1
+                pop.sequence, pop.response = self._sent, fetching
+                return fetching.result()
+            return None
+        finally:
+            if pop.response is None:
+                fetching.add_done_callback(
+                    lambda _: fetching.cancelled() or spawn(self.push_back(pop, fetching))
+                )
 
     async def wait_for_returns(self, key: str, seconds: float | None = None) -> None:
         """Waits for the key's push-backs in flight, so that the next call sees their elements."""

@@ -88,6 +88,7 @@ from cacheservice.client.values.values import Values
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.driver.v1.driver_pb2 import GetRequest, KeyOperation
 from cacheservice.errors import (
+    REQUEST_ID_KEY,
     CacheServiceError,
     CollectionTooLarge,
     InvalidArgument,
@@ -380,6 +381,12 @@ class SyncCollectionHost(Protocol[Value]):
         """Waits until it is this caller's turn to pop from a list; returns False if `until` comes first.
 
         The times are those of `time.monotonic`. `began` decides the caller's place among the waiters.
+        """
+
+    def recover_pop(self, pop: Pop, request_id: int, began: float, until: float) -> Any:
+        """Fetches the response to a pop whose outcome is unknown. Returns None unless it comes by `until`.
+
+        The elements of a later response are pushed back. `began` is from before the pop was first sent.
         """
 
     def undo_pop(self, pop: Pop, *, wait: bool = False) -> None:
@@ -896,7 +903,8 @@ class SyncValueList(SyncCollection[Value]):
 
         Raises UndecodableValue if the codec cannot decode some. The error's `undecodable` has their bytes,
         and they no longer block the list; the other elements are pushed back. Raises OutcomeUnknown if
-        no node could tell the result in time, or an earlier call had the same `idempotency_key`.
+        no node could tell the result within `timeout` or the client's timeout; the elements are pushed back
+        if one does later. It also raises that if an earlier call had the same `idempotency_key`.
         """
         request = driver_pb2.ListPopRequest(
             key=self.key, count=checked_count(count), at_front=bool(at_front), max_bytes=MAX_MESSAGE_BYTES
@@ -907,21 +915,21 @@ class SyncValueList(SyncCollection[Value]):
         if not seconds >= 0:
             raise InvalidArgument.of("timeout", "0 or more seconds, or None", f"{seconds:g}")
         if seconds == 0:
-            return self._pop(request)
+            return self._pop(request, 0)
         began = monotonic()
         until = began + seconds
         is_due = bool(request.options.idempotency_key)
         while is_due or self._client.wait_for_turn(self.key, began, until):
-            popped = self._pop(request)
+            popped = self._pop(request, until)
             if popped or not popped.done or (monotonic() >= until and (not is_due)):
                 return popped
             is_due = False
         return Popped(True, 0, 0, 0, [])
 
-    def _pop(self, request: driver_pb2.ListPopRequest) -> Popped[Value]:
+    def _pop(self, request: driver_pb2.ListPopRequest, until: float) -> Popped[Value]:
         pop = Pop(request)
         try:
-            response = self._client.pop(pop)
+            response = self._response_to(pop, until)
             if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
                 raise OutcomeUnknown(
                     f"elements of {format_key(self.key)} were removed, but the response was lost"
@@ -932,6 +940,17 @@ class SyncValueList(SyncCollection[Value]):
         except BaseException:
             self._client.undo_pop(pop)
             raise
+
+    def _response_to(self, pop: Pop, until: float) -> Any:
+        began = monotonic()
+        try:
+            return self._client.pop(pop)
+        except OutcomeUnknown as error:
+            pop.response, request_id = (None, int(error.metadata.get(REQUEST_ID_KEY, 0)))
+            response = self._client.recover_pop(pop, request_id, began, until) if request_id else None
+            if response is None:
+                raise
+            return response
 
     def range(self, first: int = 0, count: int | None = None) -> list[Value]:
         """Returns the elements from the position `first` on: all, or up to `count` (1 to 10,000).

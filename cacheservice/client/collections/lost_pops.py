@@ -1,0 +1,45 @@
+"""Fetches the recorded response to a pop that the client has given up with an unknown outcome."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from time import monotonic
+from typing import Any
+
+from cacheservice.client.cluster.nodes import is_inconclusive
+from cacheservice.driver.v1 import driver_pb2
+from cacheservice.errors import RECORDS_KEY, CacheServiceError
+from cacheservice.limits import FETCH_SECONDS, FETCH_WINDOW_SECONDS, KEPT_RESULT_SECONDS
+from cacheservice.v1 import collections_pb2 as pb
+
+PAUSE_SECONDS = 0.2
+
+
+async def fetch_response(
+    send: Callable[[Any], Awaitable[Any]],
+    pop: driver_pb2.ListPopRequest,
+    request_id: int,
+    began: float,
+    until: float,
+) -> Any:
+    """Returns the response, or an empty one if the pop was not executed. All its attempts must have expired.
+
+    Raises CacheServiceError if no node can tell within FETCH_SECONDS, or while the caller waits `until`.
+    """
+    request = driver_pb2.ListPopRequest()
+    request.CopyFrom(pop)
+    request.options.attempt.request_id = request_id
+    request.options.attempt.retry_window_seconds = 2 * FETCH_WINDOW_SECONDS
+    give_up_at = max(monotonic() + FETCH_SECONDS, min(until, began + KEPT_RESULT_SECONDS))
+    while True:
+        try:
+            return await send(request)
+        except CacheServiceError as error:
+            is_revoked = error.metadata.get("field") == "request_id"
+            if is_revoked or (monotonic() - began) * 1_000 < int(error.metadata.get(RECORDS_KEY, 0)):
+                state = pb.CollectionState(outcome=pb.COLLECTION_OUTCOME_DONE)
+                return driver_pb2.ListPopResponse(state=state)
+            if not is_inconclusive(error) or monotonic() > give_up_at:
+                raise
+        await asyncio.sleep(PAUSE_SECONDS)
