@@ -496,16 +496,19 @@ class Commands(ABC, Generic[Value]):
 
             return await self._invalidate(invalidate, request.over_seconds, request.prefix)
 
-    async def flush_all(self, *, over: Duration = None) -> Invalidated:
-        """Removes every entry of the cluster, including locks and the keys of other applications.
+    async def flush_all(self, *, over: Duration = None, all_namespaces: bool = False) -> Invalidated:
+        """Empties the cache of all applications, like `cacheservice flush`, whose rights it needs.
 
-        This is meant for tests; `invalidate_prefix` removes the keys of one application. If the nodes have an
-        access file, it needs the same rights as `cacheservice flush`. For `over`, see `invalidate_tag`.
+        Journaled, strict and noeviction namespaces stay unless `all_namespaces` is true, as it should be in
+        tests. Raises FailedPrecondition if there are no others. `invalidate_prefix` removes the keys of one
+        application. For `over`, see `invalidate_tag`.
         """
-        request = admin_pb2.FlushRequest(over_seconds=checked_seconds("over", over))
+        request = admin_pb2.FlushRequest(
+            over_seconds=checked_seconds("over", over), all_namespaces=all_namespaces
+        )
         with self._telemetry.span("flush_all"):
             flush = partial(send_flush, request, self.nodes.time)
-            return await self._invalidate(flush, request.over_seconds, CACHED_KEYS)
+            return await self._invalidate(flush, request.over_seconds, "" if all_namespaces else CACHED_KEYS)
 
     async def _invalidate(
         self,

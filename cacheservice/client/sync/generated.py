@@ -341,13 +341,14 @@ class SyncCommands(ABC, Generic[Value]):
         """
         return self._invalidate(lambda cache: cache.invalidate_prefix(prefix, over=over))
 
-    def flush_all(self, *, over: Duration = None) -> Invalidated:
-        """Removes every entry of the cluster, including locks and the keys of other applications.
+    def flush_all(self, *, over: Duration = None, all_namespaces: bool = False) -> Invalidated:
+        """Empties the cache of all applications, like `cacheservice flush`, whose rights it needs.
 
-        This is meant for tests; `invalidate_prefix` removes the keys of one application. If the nodes have an
-        access file, it needs the same rights as `cacheservice flush`. For `over`, see `invalidate_tag`.
+        Journaled, strict and noeviction namespaces stay unless `all_namespaces` is true, as it should be in
+        tests. Raises FailedPrecondition if there are no others. `invalidate_prefix` removes the keys of one
+        application. For `over`, see `invalidate_tag`.
         """
-        return self._invalidate(lambda cache: cache.flush_all(over=over))
+        return self._invalidate(lambda cache: cache.flush_all(over=over, all_namespaces=all_namespaces))
 
     def publish(self, topic: str, value: Value) -> int:
         """Sends a message to the topic's subscribers, and returns their number.

@@ -142,6 +142,7 @@ def test_flush_says_what_it_has_spared(tmp_path: Path) -> None:
         cache.set("page:1", b"v")
         assert cache.flush_all().removed == 1
         assert list(cache.get_many(keys)) == ["cart:1", "jobs:1"]
+        assert cache.flush_all(all_namespaces=True).removed == 2
 
 
 def test_flush_fails_if_it_would_spare_everything() -> None:
