@@ -11,7 +11,7 @@ from cacheservice.resp.members import counted_keys, is_first, multi_pop_options
 from cacheservice.resp.protocol import NULL_ARRAY, Error, Reply
 from cacheservice.resp.table import FIRST, MAX_INTEGER, command
 
-BLOCKING_COMMANDS: Final = (
+BLOCKING_COMMANDS: Final[tuple[bytes, ...]] = (
     b"blpop",
     b"brpop",
     b"blmove",
