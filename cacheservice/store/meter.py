@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Final
 
@@ -14,15 +15,17 @@ _POSITIONS: Final = 1 << HASH_BITS
 class Meter:
     """The bytes of the entries whose keys it `covers`: exact once `Store.attach` has ended, less before."""
 
-    def __init__(self, covers: Callable[[str], bool]) -> None:
+    def __init__(self, covers: Callable[[str], bool], tiers: TierBytes | None = None) -> None:
         self.covers = covers
         self.bytes = 0
-        self.protected = TierBytes()
-        """The part of `bytes` that is in protected tiers."""
+        self.tiers = tiers or TierBytes()
+        """The part of `bytes` that belongs in protected tiers. The meters of one quota share it."""
+        self.limit = sys.maxsize
+        """The memory of which the tiers have their shares."""
         self.end = 0
         """Position in the order of hashes up to which entries are counted."""
 
     def add(self, key: str, growth: int, tier: int) -> None:
         if growth and self.covers(key) and (self.end == _POSITIONS or hash(key) % _POSITIONS < self.end):
             self.bytes += growth
-            self.protected.add(tier, growth)
+            self.tiers.add(tier, growth)

@@ -152,10 +152,10 @@ class Segment:
         self._index(slot, packed)
         self.bytes += cost
 
-    def move(self, slot: int, key_hash: i64, tier: int, cold: bool = False) -> None:
+    def move(self, slot: int, key_hash: i64, tier: int) -> None:
         """Moves the slot's entry to another tier, where it is like one that is added."""
         self._dequeue(slot)
-        self._enqueue(slot, key_hash, tier, cold)
+        self._enqueue(slot, key_hash, tier, False)
 
     def _enqueue(self, slot: int, key_hash: i64, tier: int, cold: bool) -> None:
         if tier:

@@ -1,8 +1,9 @@
 """Tiers: which entries are evicted last because nothing can load them again, and how much they may take.
 
-An entry in a tier above CACHED is *protected*: the eviction policy does not see it. If a tier exceeds its
-share, the least recently used entries are *demoted* to CACHED, where they compete like any other. One that
-the policy picks as a victim returns to its tier if there is room again.
+While the entries that belong in a tier above CACHED fit into its share, they are *protected*: the eviction
+policy does not see them. Once they exceed it, all are *demoted*, and compete like cached entries. So a cache
+that merely has no times to live keeps the hit ratio of its policy. When evictions have brought the tier
+back within its share, a demoted entry that the policy picks as a victim is protected again.
 """
 
 from __future__ import annotations
@@ -30,10 +31,12 @@ LOCK_PART: Final = 8
 
 
 class TierBytes:
-    """The bytes of protected entries, in a store or under a quota. `limit` is the memory of that."""
+    """The bytes of the entries that belong in each protected tier, demoted or not.
+
+    `limit` is the memory of the store or the quota that they are in.
+    """
 
     def __init__(self) -> None:
-        self.total = 0
         self._bytes = [0] * (LOCKS + 1)
 
     def of(self, tier: int) -> int:
@@ -43,7 +46,6 @@ class TierBytes:
     def add(self, tier: int, growth: int) -> None:
         if tier:
             self._bytes[tier] += growth
-            self.total += growth
 
     def share(self, tier: int, limit: int) -> int:
         """Returns the bytes that a protected tier may take, of what the higher ones leave."""
@@ -58,16 +60,9 @@ class TierBytes:
         """Returns the bytes that are left of a protected tier's share; negative if it takes more."""
         return self.share(tier, limit) - self._bytes[tier]
 
-    def overfull(self, limit: int) -> int:
-        """Returns the lowest tier that exceeds its share; CACHED if none does."""
-        for tier in range(RATE_LIMITS, LOCKS + 1):
-            if self.room(tier, limit) < 0:
-                return tier
-        return CACHED
-
 
 def tier_for(key: str, packed: bytes, is_colocated: Callable[[str], bool] | None) -> int:
-    """Returns the tier that an entry belongs in while that has room.
+    """Returns the tier that an entry belongs in.
 
     Database 0 also has the keys of all other clients, so only its colocated keys can be PERMANENT.
     """

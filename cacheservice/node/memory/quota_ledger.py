@@ -7,8 +7,8 @@ fill the store meanwhile, and evict others' entries.
 So once the excess is a quarter of the quota, each write first evicts among the keys that were written last.
 That always suffices, because these include the writes that went beyond the quarter.
 
-Protected entries have the same shares of a quota as of the store (store/tiers.py). Within them, they are not
-evicted for the quota. What exceeds them goes first, because ranks in different tiers cannot be compared.
+Protected entries have the same shares of a quota as of the store (store/tiers.py). `Quotas` demotes the
+entries of a tier that exceeds its share.
 """
 
 from __future__ import annotations
@@ -25,8 +25,6 @@ from cacheservice.store.tiers import CACHED, PROTECTED_TIERS, TierBytes
 
 RECENT_KEYS: Final = 1_024
 """Number of keys among which a write chooses its victims. A transaction's own keys come on top."""
-EVICTION_ORDER: Final = [*PROTECTED_TIERS, CACHED]
-"""The order in which tiers give up their excess."""
 
 
 class QuotaLedger:
@@ -54,7 +52,8 @@ class QuotaLedger:
         self._clock = clock
         self._evicted = evicted
         self._namespaces = namespaces
-        self._meters = {part: Meter(self.covers) for part in parts}
+        self._tiers = TierBytes()
+        self._meters = {part: Meter(self.covers, self._tiers) for part in parts}
         self._evictable = [meter for part, meter in self._meters.items() if part.evicts]
         self._kept = [meter for part, meter in self._meters.items() if not part.evicts]
         self._recent: OrderedDict[str, Store] = OrderedDict()
@@ -97,24 +96,18 @@ class QuotaLedger:
         """Bytes in the partitions that never evict."""
         return _total(self._kept)
 
-    def held_in(self, tier: int) -> int:
-        """Returns the evictable bytes in a tier."""
-        protected = self._protected()
-        return protected.of(tier) if tier else self.evictable - protected.total
-
-    def excess_in(self, tier: int, allowed: int) -> int:
-        """Returns the bytes that a tier has to give up, if all evictable entries may take `allowed`."""
-        protected, excess = self._protected(), self.evictable - allowed
-        if tier:
-            return min(excess, -protected.room(tier, allowed))
-        return excess + sum([min(0, protected.room(each, allowed)) for each in PROTECTED_TIERS])
-
-    def _protected(self) -> TierBytes:
-        total = TierBytes()
+    def share_out(self, allowed: int) -> None:
+        """Sets the bytes of which the protected tiers have their shares."""
         for meter in self._evictable:
-            for tier in PROTECTED_TIERS:
-                total.add(tier, meter.protected.of(tier))
-        return total
+            meter.limit = allowed
+
+    def overfull_tiers(self, allowed: int) -> list[int]:
+        """Returns the protected tiers that exceed their shares of `allowed` bytes."""
+        return [tier for tier in PROTECTED_TIERS if self._tiers.room(tier, allowed) < 0]
+
+    def protected(self, allowed: int) -> int:
+        """Returns the bytes in the other protected tiers."""
+        return sum([self._tiers.of(tier) for tier in PROTECTED_TIERS if self._tiers.room(tier, allowed) >= 0])
 
     def before_write(self, part: Store, key: str) -> None:
         """Calls `trim` for an entry that does not count yet, since it may only be moving from another key."""
@@ -138,7 +131,7 @@ class QuotaLedger:
                 if self.evictable <= (allowed if 2 * row < len(victims) else most):
                     break
                 part = self._recent.pop(key)
-                if (tier := part.tier_of(key)) == CACHED or self.excess_in(tier, allowed) > 0:
+                if (tier := part.tier_of(key)) == CACHED or self._tiers.room(tier, allowed) < 0:
                     self.evict(part, key)
         while len(self._recent) > RECENT_KEYS:
             self._recent.popitem(last=False)
@@ -148,7 +141,7 @@ class QuotaLedger:
         self._evicted[self.application] += 1
 
     def _victims(self) -> list[str]:
-        """Returns the recent keys with entries: the expired, the protected, the coldest, the journaled."""
+        """Returns the recent keys that have entries: the expired, then the coldest, the journaled last."""
         rows = [(key, part) for key, part in self._recent.items() if part.peek(key, -1) is not None]
         self._recent = OrderedDict(rows)
         for key, part in rows:
@@ -158,12 +151,7 @@ class QuotaLedger:
             ranks.update(each.ranks([key for key, part in rows if part is each]))
         now = self._clock.now_ms()
         order = {
-            key: (
-                part.peek(key, now) is not None,
-                self._namespaces.of(key).is_retained,
-                EVICTION_ORDER.index(part.tier_of(key)),
-                -ranks[key],
-            )
+            key: (part.peek(key, now) is not None, self._namespaces.of(key).is_retained, -ranks[key])
             for key, part in rows
         }
         return sorted(order, key=lambda key: order[key])

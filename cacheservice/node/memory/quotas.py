@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NamespaceFull, format_key
-from cacheservice.node.memory.quota_ledger import EVICTION_ORDER, QuotaLedger
+from cacheservice.node.memory.quota_ledger import QuotaLedger
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.store import PartitionedStore, Store
 from cacheservice.store.bounds import BYTES_PER_STEP, EVICTIONS_PER_STEP, GRACE
 from cacheservice.store.segment import HASH_BITS
+from cacheservice.store.tiers import CACHED
 from cacheservice.util.scheduler import Scheduler
 from cacheservice.util.steps import chunks
 
@@ -136,12 +137,15 @@ class Quotas:
         """Enforces the quotas that are due, in steps."""
         yield from self._update_ledgers()
         for quota, ledger in self._ledgers.items():
-            excess, began = ledger.evictable - self._allowed(ledger), self._clock.now_ms()
+            allowed, began = self._allowed(ledger), self._clock.now_ms()
+            ledger.share_out(allowed)
+            excess = ledger.evictable - allowed
             ended, took = self._walks.get(quota, (began, 0))
             factor = URGENT_PAUSE_FACTOR if excess > quota.max_bytes // 8 else PAUSE_FACTOR
             if excess > 0 and began >= ended + took * factor:
-                for tier in EVICTION_ORDER:
-                    yield from self._evict(ledger, quota.prefixes, tier)
+                for tier in ledger.overfull_tiers(allowed):
+                    yield from self._demote(quota.prefixes, tier)
+                yield from self._evict(ledger, quota.prefixes)
                 now = self._clock.now_ms()
                 self._walks[quota] = now, now - began
 
@@ -165,44 +169,55 @@ class Quotas:
         """Returns the bytes that the quota leaves for entries that can be evicted."""
         return max(0, ledger.limit - self._usage.set_aside.get(ledger.application, 0) - ledger.kept)
 
-    def _evict(self, ledger: QuotaLedger, prefixes: tuple[str, ...], tier: int) -> Iterator[None]:
-        """Evicts an equal fraction of the application's entries in a tier from each group, up to its excess.
+    def _demote(self, prefixes: tuple[str, ...], tier: int) -> Iterator[None]:
+        """Lets all of the application's entries in a protected tier compete with its cached ones."""
+        for part in self._parts:
+            for _, ranked in part.ranked_keys_around(0, tier) if part.tiers.of(tier) else ():
+                for keys in chunks([key for key in reversed(ranked) if key.startswith(prefixes)]):
+                    for key in keys:
+                        part.demote(key)
+                    yield
+                yield
+
+    def _evict(self, ledger: QuotaLedger, prefixes: tuple[str, ...]) -> Iterator[None]:
+        """Evicts an equal fraction of the application's cached entries from each group, until the rest fits.
 
         A fraction of the bytes would take a large entry however hot it is. If the cold ones are small, the
         next walk evicts more. A walk begins and rounds at random: otherwise the same group would pay for
         each small excess, in the end with its hottest entries.
         """
-        held, excess = ledger.held_in(tier), ledger.excess_in(tier, self._allowed(ledger))
-        if excess <= 0:
+        held, allowed = ledger.evictable, self._allowed(ledger)
+        protected = ledger.protected(allowed)
+        held, allowed = held - protected, allowed - protected
+        if held <= allowed:
             return
-        allowed = held - excess
         seen = gone = effort = 0
         rounding = self._random.randrange(held)
         parts = [each for each in self._parts if each.evicts]
         self._random.shuffle(parts)
         for part in parts:
-            for keys in self._groups(part, prefixes, tier):
+            for keys in self._groups(part, prefixes):
                 yield
                 seen += len(keys)
                 while keys and seen - gone > (seen * allowed + rounding) // held:
-                    if ledger.excess_in(tier, self._allowed(ledger)) <= 0:
+                    if ledger.evictable <= self._allowed(ledger):
                         return
                     key, size = keys.pop(), 0
                     is_alive = part.peek(key, self._clock.now_ms()) is not None
-                    if not (self._allowed(ledger) and is_alive and part.second_chance(key)):
+                    if not (allowed and is_alive and part.second_chance(key)):
                         gone += 1
-                        if part.tier_of(key) == tier and (size := _size(part, key)):
+                        if part.tier_of(key) == CACHED and (size := _size(part, key)):
                             ledger.evict(part, key)
                     effort += max(size, BYTES_PER_STEP // EVICTIONS_PER_STEP)
                     if effort >= BYTES_PER_STEP:
                         effort = 0
                         yield
 
-    def _groups(self, part: Store, prefixes: tuple[str, ...], tier: int) -> Iterator[list[str]]:
+    def _groups(self, part: Store, prefixes: tuple[str, ...]) -> Iterator[list[str]]:
         """Yields the keys in groups, the hottest first and expired ones last. An empty one ends a step."""
         ranks: dict[str, float] = {}
         first_end = None
-        for end, ranked in part.ranked_keys_around(self._random.getrandbits(HASH_BITS), tier):
+        for end, ranked in part.ranked_keys_around(self._random.getrandbits(HASH_BITS), CACHED):
             if end == first_end:
                 break
             first_end = end if first_end is None else first_end

@@ -60,7 +60,7 @@ def displace_colder(shard: Shard, key: str, size: int, below: int, is_primary: C
                 # What outranks a newer entry has been read since. Copies may have been added at the cold end.
                 if is_primary(other):
                     break
-            elif other not in colder and not shard.namespaces.of(other).is_retained:
+            elif not (other in colder or shard.namespaces.of(other).is_retained or part.promote(other)):
                 colder[other], idle = rank / len(found), 0
                 found_bytes += part.cost(other, packed)
         # Twice as many as needed leave a choice.

@@ -122,7 +122,9 @@ class SpareReplicas:
         shard, found = self._shard, self._found.get(namespace)
         while found and (self._is_moving or not shard.store.has_room(key, size)):
             victim = found.pop()
-            if (self._is_moving or not shard.part(victim).second_chance(victim)) and shard.drop(victim):
+            part = shard.part(victim)
+            stays = part.promote(victim) if self._is_moving else part.second_chance(victim)
+            if not stays and shard.drop(victim):
                 self.dropped += 1
                 shard.count_dropped_copies(1)
         return shard.store.has_room(key, size)

@@ -11,7 +11,6 @@ from typing import Final
 from cacheservice.errors import InvalidArgument, format_key
 from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.ring import colocated_in, placement_tag
-from cacheservice.store import Store
 
 TOGETHER: Final = "keys with the same hash tag, such as {user:1}:a, or of one namespace with colocate = true"
 """What the error for keys that are not together says they must be."""
@@ -24,11 +23,7 @@ class Colocation:
     their new owners would differ.
     """
 
-    def __init__(self, namespaces: Namespaces, parts: Iterable[Store] = ()) -> None:
-        """`parts` are the partitions of the store, which evict colocated entries that never expire last."""
-        self._parts = list(parts)
-        self._expected: frozenset[str] = frozenset()
-        self._protected: frozenset[str] = frozenset()
+    def __init__(self, namespaces: Namespaces) -> None:
         self.names: list[str] = []
         """The colocated namespaces by which entries are placed now, sorted."""
         self._namespaces = namespaces
@@ -42,20 +37,6 @@ class Colocation:
         self._is_changing = any(each != target for each in placed.values())
         named = {name for each in placed.values() for name in each}
         self.names = sorted([name for name in named if self.placed_in(f"{name}:") == name])
-        self._tell_store()
-
-    def expect(self, names: Iterable[str]) -> None:
-        """Sets the namespaces that this node colocates, because it restores entries before it has a ring."""
-        self._expected = frozenset(names)
-        self._tell_store()
-
-    def _tell_store(self) -> None:
-        self._protected = self._target | self._expected
-        for part in self._parts:
-            part.is_colocated = self._is_protected if self._protected else None
-
-    def _is_protected(self, key: str) -> bool:
-        return colocated_in(key, self._protected) != ""
 
     def tag_of(self, key: str) -> str:
         """Returns a text that is the same for keys that are together."""

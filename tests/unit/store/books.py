@@ -8,7 +8,7 @@ from cacheservice.store import Store, tags_of
 from cacheservice.store.entry import dead_at
 from cacheservice.store.expiry import LAST_TICK, TICK_MS
 from cacheservice.store.segment import HASH_BITS, Segment
-from cacheservice.store.tiers import PROTECTED_TIERS
+from cacheservice.store.tiers import CACHED, LOCKS, PROTECTED_TIERS
 
 SMALL_SEGMENT = 4
 
@@ -26,7 +26,7 @@ def check_books(store: Store) -> None:
     """Everything that is counted is what it would be if it were counted now."""
     assert len(store._segments) == 1 << HASH_BITS - store._shift
     total = entries = 0
-    protected = dict.fromkeys(PROTECTED_TIERS, 0)
+    tier_bytes, counts = [0] * (LOCKS + 1), [0] * (LOCKS + 1)
     for first, segment in places(store):
         span = 1 << HASH_BITS - segment.depth
         indexes = range(first >> store._shift, first + span >> store._shift)
@@ -47,17 +47,19 @@ def check_books(store: Store) -> None:
                 key for key, packed in held.items() if tag in tags_of(packed)
             )
         assert {tag for packed in held.values() for tag in tags_of(packed)} == set(segment.tags._slots)
-        for tier in protected:
-            slots = segment.policy.hottest_in(tier)
-            assert len(slots) == segment.policy.count_in(tier)
-            assert all(segment.policy.tier_of(slot) == tier for slot in slots)
-            protected[tier] += sum(store._cost(key, packed) for key, packed in segment.items(slots))
+        for slot in segment.table.slots():
+            key, tier = segment.table.key(slot), segment.policy.tier_of(slot)
+            belongs_in = store._tier_for(key, held[key])
+            assert tier in (CACHED, belongs_in)
+            tier_bytes[belongs_in] += store._cost(key, held[key])
+            counts[tier] += 1
+        assert all(len(segment.policy.hottest_in(t)) == segment.policy.count_in(t) for t in PROTECTED_TIERS)
         assert set(segment._last_uses) <= set(segment.policy.hottest())
         total += segment.bytes
         entries += segment.count
     assert store.bytes == total
-    assert store._protected_count == sum(segment.policy.protected for _, segment in places(store))
-    assert protected == {tier: store.protected.of(tier) for tier in protected}
+    assert store._counts == counts
+    assert all(store.tiers.of(tier) == tier_bytes[tier] for tier in PROTECTED_TIERS)
     assert len(store) == entries == len(list(store))
 
 

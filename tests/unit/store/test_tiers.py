@@ -98,16 +98,41 @@ def test_a_flood_takes_neither_the_jobs_nor_the_pages_in_use(policy: str, packed
                 assert policy == "fifo"
                 store.set(page, PAGE)
     assert set(jobs) <= set(store)
-    assert store.protected.total <= SIZE // 2
 
 
 @each_policy
 def test_entries_without_a_time_to_live_displace_rate_limits_but_no_locks(policy: str) -> None:
     store = Store(SIZE, policy)
-    locks, _ = fill(store, "lock", LOCK, SIZE / 10), fill(store, "limit", LIMIT, SIZE / 10)
-    jobs = fill(store, "@db1:job", JOB, 2 * SIZE)
-    assert store.protected.of(RATE_LIMITS) == 0
-    assert {*locks, *jobs[-50:]} <= set(store)
+    locks, limits = fill(store, "lock", LOCK, SIZE / 10), fill(store, "limit", LIMIT, SIZE / 10)
+    fill(store, "@db1:job", JOB, 2 * SIZE)
+    assert set(locks) <= set(store)
+    assert all(store.tier_of(key) == CACHED for key in limits)
+
+
+@each_policy
+def test_pages_take_what_a_tier_has_beyond_its_share_and_no_more(policy: str) -> None:
+    store = Store(SIZE, policy)
+    fill(store, "@db1:job", JOB, SIZE * 0.8)
+    fill(store, "page", PAGE, 4 * SIZE)
+    assert SIZE // 2 - 2 * len(JOB) < store.tiers.of(PERMANENT) <= SIZE // 2
+
+
+@pytest.mark.slow
+@each_policy
+def test_a_cache_without_times_to_live_has_the_hit_ratio_of_its_policy(
+    policy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.undo()
+
+    def hit_ratio(prefix: str) -> float:
+        store, random = Store(SIZE, policy), Random(1)
+        for _ in range(20_000):
+            key = f"{prefix}{int(10_000 ** random.random())}"
+            if store.get(key, 0) is None:
+                store.set(key, JOB)
+        return store.stats.hits / store.stats.reads
+
+    assert hit_ratio("@db1:") == pytest.approx(hit_ratio("page:"), abs=0.005)
 
 
 @pytest.mark.parametrize("packed", [JOB, LOCK, LIMIT], ids=["jobs", "locks", "rate limits"])
@@ -122,11 +147,11 @@ def test_nothing_is_evicted_while_memory_is_free(packed: bytes) -> None:
 def test_demoted_entries_are_protected_again_once_there_is_room(policy: str) -> None:
     store = Store(SIZE, policy)
     jobs = fill(store, "@db1:job", JOB, SIZE * 0.8)
-    demoted = {key for key in jobs if store.tier_of(key) == CACHED}
-    assert demoted
-    store.pop_many([key for key in jobs if key not in demoted])
+    maintain(store, 0)
+    assert all(store.tier_of(key) == CACHED for key in jobs)
+    store.pop_many(jobs[::2])
     fill(store, "page", PAGE, 3 * SIZE)
-    assert demoted <= set(store)
+    assert set(jobs[1::2]) <= set(store)
 
 
 def test_a_value_that_needs_the_memory_of_protected_entries_takes_rate_limits_first() -> None:
@@ -182,12 +207,24 @@ def test_a_quota_evicts_pages_first(policy: str, in_background: bool) -> None:
 def test_a_flood_of_rate_limits_takes_neither_the_jobs_nor_the_pages_of_a_quota() -> None:
     store = Store(100 * SIZE)
     quotas, _ = with_quota(store)
-    others = fill(store, "@db1:job", JOB, SIZE / 3) + fill(store, "page", PAGE, SIZE / 3)
-    for step in range(5):
-        fill(store, f"limit{step}:", LIMIT, SIZE / 2)
+    jobs, pages = fill(store, "@db1:job", JOB, SIZE / 3), fill(store, "page", PAGE, SIZE / 5)
+    for step in range(30):
+        fill(store, f"limit{step}:", LIMIT, SIZE / 10)
+        assert all(store.get_many(pages, 0))
         list(quotas.enforce())
-    assert set(others) <= set(store)
-    assert 0.9 * SIZE < store.bytes <= SIZE + len(PAGE)
+    assert set(jobs) <= set(store)
+    assert 0.9 * SIZE < store.bytes < 1.1 * SIZE
+
+
+def test_a_queue_in_use_that_exceeds_its_share_of_a_quota_outlasts_cold_pages() -> None:
+    store = Store(100 * SIZE)
+    quotas, _ = with_quota(store)
+    for step in range(30):
+        store.set("@db1:queue", pack(Entry(bytes(SIZE * 6 // 10), 1, 0)))
+        fill(store, f"page{step}:", PAGE, SIZE / 10)
+        list(quotas.enforce())
+        assert store.peek("@db1:queue", 0)
+    assert store.bytes < 1.1 * SIZE
 
 
 @pytest.mark.slow
@@ -215,9 +252,6 @@ def test_the_books_and_the_shares_hold_whatever_is_written(policy: str) -> None:
             list(store.compact())
             check_books(store)
             assert store.bytes == meter.bytes <= store.limit
-            assert all(meter.protected.of(tier) == store.protected.of(tier) for tier in PROTECTED_TIERS)
-            assert store.protected.total <= store.limit // 2
-            assert all(
-                store.tier_of(key) in (CACHED, tier_for(key, store.peek(key, 0) or b"", None))
-                for key in store
-            )
+            assert all(meter.tiers.of(tier) == store.tiers.of(tier) for tier in PROTECTED_TIERS)
+            protected = [store.cost(key, store.peek(key, 0) or b"") for key in store if store.tier_of(key)]
+            assert sum(protected) <= store.limit // 2

@@ -81,6 +81,7 @@ def test_a_write_that_changes_nothing_is_a_use(write: Operation | str, use: Oper
 def test_the_last_write_decides_the_tier(steps: list[Operation | str], tier: int) -> None:
     node = Node()
     node.shard.colocation.adopt({}, frozenset(["@db0"]))
+    node.shard.protect_colocated(["@db0"])
     for step in steps:
         do(node, step)
     assert node.shard.part("k").tier_of("k") == tier
