@@ -10,10 +10,11 @@ from random import Random
 import pytest
 
 from cacheservice.driver.v1 import driver_pb2
-from cacheservice.errors import CacheServiceError, NotReady, OutcomeUnknown
+from cacheservice.errors import CacheServiceError, NotReady, OutcomeUnknown, Overloaded
 from cacheservice.node.operations import CollectionWritten, Operation, Result, TransactionResult
 from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections
+from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.redis_commands import call
 from tests.simulation.restarts import simulate
@@ -168,6 +169,27 @@ def test_no_job_is_lost_while_an_overload_gets_healthy_nodes_excluded(seed: int)
         await queues.check()
 
     simulate(seed, 3, play, has_disks=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "is_served"), [(100, True), (500_000, False)])
+def test_a_burst_of_pops_waits_before_it_takes_large_elements(size: int, is_served: bool) -> None:
+    async def play(world: World) -> None:
+        primary, _, other = roles_of(world).values()
+        for _ in range(40):
+            await primary.serve(
+                collections.decode(pb.ListPushRequest(key="{q}list", elements=[bytes(size)])), 5_000
+            )
+        world.delays[other.node_id, primary.node_id] = 0.3
+        pops = [other.spawn(other.serve(operation_of("ListPop", 0), 3_000)) for _ in range(40)]
+        pops[-1].cancel()
+        results = [result for [result] in await asyncio.gather(*pops[:-1])]
+        refused = [each for each in results if not isinstance(each, CollectionWritten)]
+        assert all(isinstance(each, Overloaded) for each in refused)
+        assert (not refused) == is_served
+        assert await call(primary, "LLEN {q}list") == b":%d\r\n" % (len(refused) + 1)
+
+    simulate(0, 3, play, has_disks=False)
 
 
 def test_a_node_that_wakes_executes_no_pop_that_had_not_arrived() -> None:

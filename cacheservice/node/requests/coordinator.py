@@ -34,6 +34,7 @@ from cacheservice.node.operations import (
     is_postponed,
     is_write,
     keys_of,
+    result_bytes,
 )
 from cacheservice.node.requests.batcher import (
     ALONE,
@@ -47,6 +48,7 @@ from cacheservice.node.requests.batcher import (
 )
 from cacheservice.node.requests.forwarder import Forwarder
 from cacheservice.node.requests.lost_results import LostResults
+from cacheservice.node.requests.pop_queues import PopQueues
 from cacheservice.node.requests.primary import Primary
 from cacheservice.node.requests.routing import (
     MAX_HOPS,
@@ -154,6 +156,7 @@ class Coordinator:
         self._primary = primary
         self._forwarder = forwarder
         self._lost_results = LostResults(shard.clock, ownership, router, forwarder)
+        self._pop_queues = PopQueues()
         self._request_id = process
         self.tasks = Tasks()
         self._window = primary.window
@@ -183,17 +186,16 @@ class Coordinator:
                 if isinstance(each, Transaction):
                     has_pops = has_pops or each.may_pop
                 elif isinstance(each, WriteCollection) and each.is_pop and not each.request_id:
-                    # In a batch, the room for a pop's result is gone once the others have theirs.
-                    has_pops = self._identify(each) and len(operations) == 1
+                    is_identified = self._identify(each)
+                    if is_identified and len(operations) == 1:  # A batch has no room for a late result.
+                        return self._queue_pop(each, timeout_ms)
             elif isinstance(each, ReadCollection) and each.join is not None:
                 has_joins = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
         began = self._shard.clock.now_ms() if has_pops else 0
         results = self.route(operations, timeout_ms, MAX_HOPS, term, may_batch)
         if has_pops and isinstance(results, Deferred):
-            pops = _Pops(operations, results, began)
-            results.work.when_done(partial(self._on_popped, pops))
-            return Deferred(pops.done)
+            return Deferred(self._with_lost_results(operations, results, began))
         return self._with_joins(operations, results, timeout_ms) if has_joins else results
 
     def _identify(self, pop: WriteCollection) -> bool:
@@ -207,6 +209,41 @@ class Coordinator:
         pop.request_id = self._request_id
         pop.idempotent = False  # An idempotency key stops a second pop, but does not return the elements.
         return True
+
+    def _queue_pop(self, pop: WriteCollection, timeout_ms: int) -> MaybeDeferred[list[Result]]:
+        primary = self._ownership.primary_of(pop.key)
+        if self._pop_queues.try_enter(primary):
+            return self._begin_pop(primary, pop, timeout_ms)
+        budget = self._router.new_budget(timeout_ms, MAX_HOPS)
+        return self.spawn(self._pop_queues.in_turn(primary, budget, partial(self._begin_pop, primary, pop)))
+
+    def _begin_pop(self, primary: str, pop: WriteCollection, timeout_ms: int) -> MaybeDeferred[list[Result]]:
+        began = self._shard.clock.now_ms()
+        try:
+            results = self.route([pop], timeout_ms)
+        except Exception:
+            self._pop_queues.leave(primary, None)
+            raise
+        if not isinstance(results, Deferred):
+            self._pop_queues.leave(primary, _popped_bytes(pop, results[0]))
+            return results
+        done = self._with_lost_results([pop], results, began)
+        done.when_done(partial(self._end_pop, primary, pop))
+        return Deferred(done)
+
+    def _end_pop(self, primary: str, pop: WriteCollection, done: EagerFuture[list[Result]]) -> None:
+        try:
+            size = _popped_bytes(pop, done.result()[0])
+        except (Exception, asyncio.CancelledError):
+            size = None
+        self._pop_queues.leave(primary, size)
+
+    def _with_lost_results(
+        self, operations: Sequence[Operation], results: Deferred[list[Result]], began: int
+    ) -> EagerFuture[list[Result]]:
+        pops = _Pops(operations, results, began)
+        results.work.when_done(partial(self._on_popped, pops))
+        return pops.done
 
     def _on_popped(self, pops: _Pops, _: object) -> None:
         results = pops.take_results()
@@ -557,6 +594,10 @@ class Coordinator:
             keys, max(1, budget.deadline - budget.clock.now_ms()), values_only=True, in_loader=in_loader
         )
         return then(reads, partial(_add_values, results, targets))
+
+
+def _popped_bytes(pop: WriteCollection, result: Result) -> int | None:
+    return None if isinstance(result, CacheServiceError) else result_bytes(pop, result)
 
 
 def _add_values(
