@@ -7,19 +7,19 @@ from itertools import count
 import pytest
 
 from cacheservice.errors import Overloaded
-from cacheservice.store import POLICIES, Entry, Store, StoreObserver, pack
+from cacheservice.store import POLICIES, Entry, Store, pack
 from tests.unit.store.books import check_books, maintain
 
 SIZE = 3 << 20
 SMALL, LARGE = 20, SIZE // 40
 
 
-class Writer(StoreObserver):
+class Writer:
     """Writes new keys that are never read, and knows how many bytes were written after each evicted one."""
 
     def __init__(self, policy: str = "lru") -> None:
         self.store = Store(SIZE, policy)
-        self.store.observer = self
+        self.store.recall = self._before_eviction
         self.youngest = SIZE
         self._written = 0
         self._written_at: dict[str, int] = {}
@@ -37,8 +37,9 @@ class Writer(StoreObserver):
         while not self.store.stats.evictions:
             self.write(size)
 
-    def evicted(self, key: str, packed: bytes | None) -> None:
+    def _before_eviction(self, key: str) -> bool:
         self.youngest = min(self.youngest, self._written - self._written_at[key])
+        return False
 
 
 @pytest.mark.slow
