@@ -31,6 +31,8 @@ class Guarantee(IntEnum):
     """A key is refused while all its up-to-date owners are unreachable, because their disks may return."""
     STRICT = 2
     """Like DURABLE, but only a majority ever serves, and reads are confirmed by the replicas."""
+    NOEVICTION = 3
+    """Names the placement that volatile keys without eviction get after a fault; see `placed_by`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +116,12 @@ class NamespacePolicy:
             return Guarantee.STRICT
         return Guarantee.DURABLE if self.journal is JournalMode.WRITE else Guarantee.VOLATILE
 
+    @property
+    def placed_by(self) -> Guarantee:
+        """The placement that says who holds the keys. If a term lacks NOEVICTION's, VOLATILE's applies."""
+        guarantee = self.guarantee
+        return Guarantee.NOEVICTION if self.is_noeviction and guarantee is Guarantee.VOLATILE else guarantee
+
     def ttl_ms(self, asked_ms: int, draw: float) -> int:
         """Returns the time to live for a write with `asked_ms` (0: none); `draw` is random, 0 to 1."""
         ttl_ms = asked_ms or self.default_ttl_ms
@@ -148,6 +156,19 @@ class Namespaces:
         default = self.default.is_retained
         others = [name for name, each in self.by_name.items() if each.is_retained != default]
         return crc32(ascii((default, sorted(others))).encode()) or 1
+
+    def noeviction_names(self, prefix: str = "") -> list[str]:
+        """Returns the volatile `noeviction` namespaces that may have the prefix; "" is the default one."""
+        names = [name for name in self.by_name if f"{name}:".startswith(prefix[: len(name) + 1])]
+        if ":" not in prefix or not names:
+            names.append("")
+        return sorted([name for name in names if self.of(f"{name}:").placed_by is Guarantee.NOEVICTION])
+
+    def noeviction_digest(self) -> int:
+        """Returns a 32-bit checksum of `noeviction_names`; 0 if there are none."""
+        names = self.noeviction_names()
+        others = sorted(self.by_name.keys() - names) if "" in names else []
+        return crc32(ascii((names, others)).encode()) or 1 if names else 0
 
     @property
     def any_strict(self) -> bool:

@@ -54,7 +54,7 @@ PARTS blocks have the contents of large collections. Each stays before the block
 REPLACED: Final = "replaced"
 """Journal blocks of entries that replace any version. A crash could separate a drop from its successor."""
 JOURNALED: Final = 0
-"""The `warmth` of entries in namespaces with a journal, which are always restored before serving."""
+"""The `warmth` of entries in namespaces with a journal or without eviction, restored before serving."""
 LEVELS: Final = 8
 """Number of hotness levels into which a snapshot divides entries without a journal."""
 OLDER: Final = JOURNALED + 1 + LEVELS

@@ -742,10 +742,19 @@ class DataFolder:
         dictionaries: Iterable[Dictionary] = (),
         version: int = 0,
         writes: SavedWrites | None = None,
+        noeviction: int = 0,
     ) -> tuple[Path, Footer]:
         """Finishes a snapshot, gives it its final name, and rotates out old files. Raises OSError."""
         footer = writer.finish(
-            self._cluster_id, self._node_id, taken, self._reading(taken), hours, dictionaries, version, writes
+            self._cluster_id,
+            self._node_id,
+            taken,
+            self._reading(taken),
+            hours,
+            dictionaries,
+            version,
+            writes,
+            noeviction,
         )
         path = writer.path.with_suffix(SNAPSHOT)
         with self.inventory.creating(path, taken, _round_mtime(writer.path)):

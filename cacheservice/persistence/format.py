@@ -132,6 +132,8 @@ class Footer(BaseModel):
     """Start time of the snapshot on the folder's clock."""
     writes: StoredWrites | None = None
     """Only in a snapshot that follows the last write of the node's side."""
+    noeviction: NonNegativeInt = 0
+    """The `Namespaces.noeviction_digest` of the namespaces that are stored with the journaled ones."""
 
     @property
     def taken(self) -> SnapshotTime:
@@ -187,6 +189,7 @@ class SnapshotWriter:
         dictionaries: Iterable[Dictionary] = (),
         version: int = 0,
         writes: SavedWrites | None = None,
+        noeviction: int = 0,
     ) -> Footer:
         """Writes the footer, syncs the file to disk, and closes it."""
         blocks = tuple(block for _, block in sorted(self._blocks, key=lambda item: item[0]))
@@ -197,6 +200,7 @@ class SnapshotWriter:
             now_ms=taken.now_ms,
             entries=sum(block.rows for block in blocks if block.kind == ENTRIES),
             blocks=blocks,
+            noeviction=noeviction,
             hours=tuple(
                 StoredHour(began_ms=hour.began, keys=self._compressor.compress(hour.packed)) for hour in hours
             ),

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from cacheservice.clock import uptime
-from cacheservice.node.namespaces import JournalMode, Namespaces
+from cacheservice.node.namespaces import Guarantee, JournalMode, Namespaces
 from cacheservice.node.shard.disk.disk import Disk
 from cacheservice.node.shard.disk.intents import UnsavedChanges, WriteIntents
 from cacheservice.node.shard.disk.journal import Journal
@@ -183,7 +183,7 @@ class OutdatedEntries:
 
     def _is_outdated(self, key: str) -> bool:
         """Judges an entry that had no journal when it was saved. It may have got one since."""
-        if self.content.snapshot.current.may_have(key):
+        if self._has_changed_since_snapshot(key):
             return True
         return bool(self.written_under.of(key).journal) and self._is_journal_outdated(key)
 
@@ -192,7 +192,11 @@ class OutdatedEntries:
         if mode is not JournalMode.WRITE and self.content.journal.current.may_have(key):
             self._journaled.add(key)
             return True
-        return not mode and self.content.snapshot.current.may_have(key)
+        return not mode and self._has_changed_since_snapshot(key)
+
+    def _has_changed_since_snapshot(self, key: str) -> bool:
+        is_noeviction = self._namespaces.of(key).placed_by is Guarantee.NOEVICTION
+        return self.content.snapshot.current.may_have(key, is_noeviction=is_noeviction)
 
     def record_in(self, journal: Journal, intents: WriteIntents | None) -> None:
         """Journals the changes that the last process could not, because the next flush ends their intents."""

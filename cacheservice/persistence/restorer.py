@@ -16,6 +16,7 @@ from typing import TypeVar
 from cacheservice.clock import Clock
 from cacheservice.membership import Member
 from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Recovered
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node
 from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.blocks import (
@@ -109,8 +110,10 @@ class RecoveryFiles:
         """See `Recovery.may_resume`. False without a snapshot, or for a backup."""
         if self.snapshot is None or self._folder.is_from_elsewhere(self.snapshot.path):
             return False
-        footer, stopped = self.snapshot.footer, self._folder.manifest.content.clock
-        closed_wall_ms = stopped.wall_ms if stopped is not None and outdated.is_closed else 0
+        footer, manifest = self.snapshot.footer, self._folder.manifest.content
+        closed_wall_ms = manifest.clock.wall_ms if manifest.clock is not None and outdated.is_closed else 0
+        if closed_wall_ms and manifest.is_final:  # The node had stopped serving when the snapshot began.
+            closed_wall_ms = footer.wall_ms
         return recovery.may_resume(footer.version, footer.wall_ms, closed_wall_ms)
 
     @property
@@ -193,10 +196,14 @@ class RecoveryFiles:
         if self.snapshot is not None:
             self.snapshot.close()
 
+    def has_noeviction_first(self, namespaces: Namespaces) -> bool:
+        """Whether the snapshot has all volatile `noeviction` entries among the journaled ones."""
+        return self.snapshot is None or namespaces.noeviction_digest() in (0, self.snapshot.footer.noeviction)
+
     def blocks(self, *, is_superseded: bool) -> Iterator[SnapshotBlock]:
         """Yields the journals' range tombstones, then the snapshot.
 
-        If the snapshot `is_superseded`, its entries without a journal are stale, and are left out.
+        If the snapshot `is_superseded`, only its blocks of journaled and `noeviction` entries are read.
         """
         for journal in self.journals:
             yield from journal.range_tombstones()
@@ -249,6 +256,8 @@ class Restorer:
         self._uncertain_ms = 0
         self._resumes = False
         """Whether the files have the whole state of a process that stopped for a restart, and is awaited."""
+        self._has_noeviction = False
+        """Whether all volatile `noeviction` entries of the files are restored, unless they have changed."""
         self._final: FinalSnapshot | None = None
         self._outdated: OutdatedEntries | None = None
         self._evicted: set[str] = set()
@@ -333,7 +342,7 @@ class Restorer:
         has_gap = await self._check_gap(node, folder)
         try:
             if await in_thread(folder.inventory.gaps, FAILED):
-                restored, self._resumes = min(restored, INCOMPLETE), False
+                restored, self._resumes, self._has_noeviction = min(restored, INCOMPLETE), False, False
         except OSError as error:
             raise startup_error({"its folder": reason_of(error)}) from None
         await self._open_intent_log(node, folder.intents_path)
@@ -342,8 +351,9 @@ class Restorer:
         # Entries without room count as evicted. Any others that were left out are still on other nodes.
         left_out = self.stats.left_out
         is_whole = is_restored and not has_gap and left_out.by_reason.keys() <= {NO_ROOM}
+        has_noeviction_entries = self._has_noeviction and manifest.is_final and self.snapshot is not None
         await recovery.finish(
-            Recovered(restored, has_gap, self._uncertain_ms),
+            Recovered(restored, has_gap, self._uncertain_ms, has_noeviction_entries=has_noeviction_entries),
             self._wait_seconds * 1_000,
             resumes=self._resumes and is_whole and not left_out.has_future_invalidation,
             final=self._final,
@@ -436,13 +446,14 @@ class Restorer:
         if latest is None:
             return False
         self._resumes = found.may_resume(recovery, outdated) and not outdated.has_other_modes
+        changed, has_journal = outdated.content.snapshot.current, node.namespaces.strictest_journal()
+        has_noeviction = node.namespaces.noeviction_digest() > 0
         if recovery.stage is Stage.RUNNING and not self._resumes:
-            outdated.content.snapshot.current.add_all()
-        is_superseded = outdated.content.snapshot.current.has_all
-        has_journal = node.namespaces.strictest_journal()
+            (changed.add_all_cached if has_noeviction and recovery.is_same_cluster else changed.add_all)()
+        is_superseded, has_noeviction = changed.has_all, has_noeviction and changed.spares_noeviction
         if is_superseded:
-            _warn_of_superseded(found, outdated, recovery, has_journal=bool(has_journal))
-            if not has_journal:
+            _warn_of_superseded(found, outdated, recovery, bool(has_journal), has_noeviction)
+            if not (has_journal or has_noeviction):
                 return False
         began, left_out, timeout_ms = self._clock.now_ms(), self.stats.left_out, self._timeout_ms
         if not await in_thread(found.verify):
@@ -451,8 +462,8 @@ class Restorer:
             timeout_ms = inf  # A namespace may have become durable since the snapshot.
         if outdated.has_other_modes:
             timeout_ms = inf  # A new snapshot must replace the files before the node serves.
-        if found.has_other_layout and not all(part.evicts for part in node.shard.store.parts.values()):
-            timeout_ms = inf  # In the background, noeviction entries would get only the room that is left.
+        if is_mixed := has_noeviction and not found.has_noeviction_first(node.namespaces):
+            timeout_ms = inf  # Such an entry must not miss because it is not read yet.
         if self._resumes:
             timeout_ms = inf  # No handoff will bring the rest, and the other nodes serve meanwhile.
         if recovery.must_merge:
@@ -468,7 +479,9 @@ class Restorer:
                 node.shard.compression.adopt(dictionary)
         store_bytes = node.shard.store.max_bytes
         files.enter_context(prefaulting_heap(min(size, store_bytes)))
-        current = outdated.filter_snapshot(found.blocks(is_superseded=is_superseded), left_out)
+        current = outdated.filter_snapshot(
+            found.blocks(is_superseded=is_superseded and not is_mixed), left_out
+        )
         written = await files.enter_async_context(aclosing(_read(current)))
         grouped = regrouped(written, entries, store_bytes, node.scheduler)
         blocks = await files.enter_async_context(aclosing(grouped))
@@ -481,6 +494,7 @@ class Restorer:
         if len(node.shard.store) or background is not None:
             self._check_range_tombstones(found)
         self.stats.entries = len(node.shard.store)
+        self._has_noeviction = has_noeviction and not left_out.has_irreplaceable
         self._background = background
         await in_thread(found.keep_if_partly_restored, left_out)
         if background is None:
@@ -571,9 +585,13 @@ async def _read(items: Iterator[_Item]) -> AsyncGenerator[_Item]:
 
 
 def _warn_of_superseded(
-    found: RecoveryFiles, outdated: OutdatedEntries, recovery: Recovery, *, has_journal: bool
+    found: RecoveryFiles,
+    outdated: OutdatedEntries,
+    recovery: Recovery,
+    has_journal: bool,
+    has_noeviction: bool,
 ) -> None:
-    """Logs why at most the journaled entries of the files are restored."""
+    """Logs why at most the journaled and `noeviction` entries of the files are restored."""
     if recovery.stage is Stage.RUNNING:
         reason = f"{recovery.node_ids[0]} has newer data"
     elif outdated.doubt:
@@ -583,6 +601,7 @@ def _warn_of_superseded(
         )
     else:
         reason = "the write-intent log cannot list all changes since"
-    kept = 'entries with journal = "write"' if outdated.doubt else "journaled entries"
-    action = f"restoring only the {kept} of" if has_journal else "starting without"
+    kinds = " and ".join(["journaled"] * has_journal + ["noeviction"] * has_noeviction)
+    kept = 'entries with journal = "write"' if outdated.doubt else f"{kinds} entries"
+    action = f"restoring only the {kept} of" if kinds else "starting without"
     _log.warning("%s %s, because %s", action, found, reason)

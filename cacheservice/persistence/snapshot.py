@@ -509,7 +509,14 @@ class Snapshots:
                 # No earlier, so that a node which fails to start with new settings can go back.
                 await in_thread(folder.set_durable, node.namespaces, taken)
                 path, footer = await in_thread(
-                    folder.complete, writer, taken, hours, dictionaries.values(), version, writes
+                    folder.complete,
+                    writer,
+                    taken,
+                    hours,
+                    dictionaries.values(),
+                    version,
+                    writes,
+                    node.namespaces.noeviction_digest(),
                 )
             except BaseException:
                 for writer in begun:
@@ -573,7 +580,9 @@ async def capture(
         if dictionaries is not None and shard.compression.is_on:
             collect_dictionaries(alive, dictionaries)
         journaled: list[HeldRow] = []
-        if has_journal:
+        if not store.evicts:
+            journaled, alive = alive, []
+        elif has_journal:
             is_journaled = [bool(namespaces.of(key).journal) for key, _ in alive]
             journaled = list(compress(alive, is_journaled))
             alive = list(compress(alive, map(not_, is_journaled)))

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from math import ceil
 
-from cacheservice.clock import Clock
+from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import format_names
 from cacheservice.node.cluster.availability import (
     DEBOUNCE_MS,
@@ -47,7 +47,8 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
     ownership, agreement, progress = node.ownership, node.agreement, node.progress()
     own_disk = [node.node_id] if progress.has_failing_disk else []
     kept = {name: part for name, part in node.shard.store.parts.items() if not part.evicts}
-    origins = node.shard.loading.figures().origins
+    origins, state = node.shard.loading.figures().origins, ownership.configuration.noeviction
+    loss, shown_since = state.loss if state else None, node.clock.wall_ms() - EVICTED_HOURS * 3_600_000
     return Facts(
         node.node_id,
         node.namespaces.guarantees,
@@ -79,6 +80,12 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
             for name, at in node.misses.permanent_evicted_at.items()
             if node.now_ms() - at < EVICTED_HOURS * 3_600_000
         ),
+        noeviction=frozenset(node.namespaces.noeviction_names()),
+        noeviction_left_seconds={
+            node_id: ceil(left_ms / 1_000)
+            for node_id, left_ms in agreement.absences.noeviction_left_ms().items()
+        },
+        loss=loss if loss and loss.version >> LOGICAL_BITS > shown_since else None,
         at_limit=frozenset(origin.name for origin in origins if origin.is_at_limit),
         piling_up=frozenset(origin.name for origin in origins if origin.is_piling_up),
     )

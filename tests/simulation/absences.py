@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, NoOwnerReachable
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Delete, Set
+from cacheservice.node.operations import Delete, Get, GetOutcome, GetResult, Set
 from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.restarts import TIMEOUT_MS, read
 from tests.simulation.virtual_time import run
@@ -25,6 +26,12 @@ RETAINED = [f"{name}:{number}" for name in ("job", "cart") for number in range(3
 NAMESPACES = Namespaces(
     by_name={"job": NamespacePolicy(is_noeviction=True), "cart": NamespacePolicy(journal=JournalMode.WRITE)}
 )
+
+
+def is_waiting_job(key: str, result: object) -> bool:
+    """Whether a request was refused, without any effect, because the noeviction key waits for a node."""
+    is_refused = isinstance(result, NoOwnerReachable) and re.search("forget|being merged", result.message)
+    return key.startswith("job:") and bool(is_refused)
 
 
 class Site:
@@ -55,6 +62,9 @@ class Site:
         node = self.node(via) if via else self.host.node
         results = await node.forwarder.execute(writes, timeout_ms=TIMEOUT_MS)
         for key, result in zip(keys, results, strict=True):
+            if is_waiting_job(key, result):
+                self.allowed.setdefault(key, {None})
+                continue
             before = self.allowed.get(key, {None}) if isinstance(result, CacheServiceError) else ()
             self.allowed[key] = {value, *before}
 
@@ -82,6 +92,16 @@ class Site:
         found = dict(zip(keys, await read(self.host, keys), strict=True))
         assert not {key: value for key, value in found.items() if value not in {None, *self.allowed[key]}}
         return [key for key in keys if found[key] not in self.allowed[key]]
+
+    async def refused(self, keys: Sequence[str]) -> list[str]:
+        """Returns the keys that are refused. Fails if another is missing, or has an outdated value."""
+        results = await self.host.node.forwarder.execute(list(map(Get, keys)), timeout_ms=TIMEOUT_MS)
+        served = {key: each for key, each in zip(keys, results, strict=True) if isinstance(each, GetResult)}
+        for key, result in served.items():
+            assert (bytes(result.value) if result.outcome is GetOutcome.HIT else None) in self.allowed[key], (
+                key
+            )
+        return [key for key in keys if key not in served]
 
     async def settle(self) -> None:
         """Waits until the cluster is whole, and checks that exactly the owners have each entry."""
@@ -139,8 +159,9 @@ def on_site(
     max_bytes: int = 1 << 30,
     shared: Sequence[str] = ("job",),
     namespaces: Namespaces = NAMESPACES,
+    has_disks: bool = True,
 ) -> None:
-    """Runs the story on a filled cluster with disks. The `shared` namespaces have a share each."""
+    """Runs the story on a filled cluster. The `shared` namespaces have a share each."""
 
     async def once() -> None:
         world = World(
@@ -152,7 +173,7 @@ def on_site(
             max_bytes,
             workers=workers,
             namespaces=namespaces,
-            has_disks=True,
+            has_disks=has_disks,
             shares=dict.fromkeys(shared, 0.1),
         )
         try:

@@ -16,7 +16,7 @@ from cacheservice.membership import Member
 from cacheservice.node.agreement.votes import VoteStorage
 from cacheservice.node.batches.rows import pack_rows, unpack_rows
 from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Recovered, Vote
-from cacheservice.node.namespaces import Namespaces
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.node import Node
 from cacheservice.node.replication.forked_writes import SavedWrites
 from cacheservice.persistence.blocks import (
@@ -152,6 +152,18 @@ class Disks:
             )
             self.snapshots[node_id] = replace(self.snapshots[node_id], closed_wall_ms=node.clock.wall_ms())
 
+    def process_ended(self, node: Node) -> None:
+        """As the write-intent log, for the `noeviction` entries, which are always restored."""
+        shard, policy_of = node.shard, node.namespaces.of
+        if node.namespaces.noeviction_digest() and shard.disk.is_open:
+            self.outdate(
+                node.node_id,
+                lambda key, version: (
+                    policy_of(key).placed_by is not Guarantee.NOEVICTION
+                    or shard.stored_version(key) == version
+                ),
+            )
+
     def vote_storage(self, node_id: str, namespaces: Namespaces) -> VoteStorage | None:
         async def save(vote: Vote) -> bool:
             if node_id in self.broken:
@@ -267,7 +279,9 @@ class Disks:
             restored = FINAL if node_id in self._final else snapshot.version
             final = FinalSnapshot(disk_clock.file_times[0], snapshot.writes)
         restored = min(restored, INCOMPLETE) if node_id in self._gaps else restored
-        recovered = Recovered(restored, uncertain_ms=disk_clock.uncertain_ms)
+        recovered = Recovered(
+            restored, uncertain_ms=disk_clock.uncertain_ms, has_noeviction_entries=restored == FINAL
+        )
         await recovery.finish(recovered, WAIT_SECONDS * 1_000, resumes=resumes, final=final)
         self._final.discard(node_id)
         if snapshot is not None:

@@ -33,8 +33,11 @@ async def change(site: Site, name: str, via: str) -> None:
     """Has the node acknowledge each kind of change, and leaves no tombstone of a key."""
     node = site.node(via)
     await call(site.world, via, Get("item:0"))
-    await site.write(keys_of(f"deleted:{name}") + keys_of(f"job:done:{name}"), deletes=True, via=via)
-    await site.write(keys_of(f"replaced:{name}") + keys_of(f"job:new:{name}"), via=via)
+    done, new = (
+        [] if node.ownership.is_contested else keys_of(f"job:{each}:{name}") for each in ("done", "new")
+    )
+    await site.write(keys_of(f"deleted:{name}") + done, deletes=True, via=via)  # A half would hold jobs up.
+    await site.write(keys_of(f"replaced:{name}") + new, via=via)
     brief = [Set(key, b"brief", ttl_ms=1) for key in keys_of(f"expired:{name}")]
     await node.forwarder.execute(brief, timeout_ms=TIMEOUT_MS)
     await node.invalidations.invalidate(RangeKind.PREFIX, f"prefixed:{name}", TIMEOUT_MS)

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable
 from typing import cast
 
 from cacheservice.driver.v1.driver_pb2 import ScanResponse
+from cacheservice.errors import CacheServiceError
 from cacheservice.node.node import Node
 from cacheservice.node.operations import TransactionResult
 from cacheservice.resp.transaction import build
@@ -53,6 +54,8 @@ async def clear_by_script(world: World, prefix: str, via: str = "n1") -> None:
     script = b"for _, key in ipairs(redis.call('KEYS', ARGV[1])) do redis.call('DEL', key) end"
     command = [b"EVAL", script, b"1", f"{prefix}script".encode(), f"{prefix}*".encode()]
     [result] = await world.nodes[via].serve(build([command], 2, 0), 5_000)
+    if isinstance(result, CacheServiceError):
+        raise result
     assert isinstance(result, TransactionResult), result
     reply, *follow_ups = result.response
     assert reply == b"$-1\r\n"

@@ -268,14 +268,14 @@ def test_a_busy_namespace_costs_only_its_own_entries() -> None:
 def test_an_edit_that_finds_no_entry_is_not_undone() -> None:
     async def story(site: Site) -> None:
         async with n2_given_up(site):
-            await call(site.world, "n3", Touch(JOBS[2], 1))
-            site.allowed[JOBS[2]] = {None}
+            await call(site.world, "n3", Touch(ITEMS[2], 1))
+            site.allowed[ITEMS[2]] = {None}
         await check_exact(site)
 
     on_site(story, 4)
 
 
-@pytest.mark.parametrize("prefix", ["job:", "j"])
+@pytest.mark.parametrize("prefix", ["item:", "i"])
 def test_what_a_scan_has_not_listed_stays_gone(prefix: str) -> None:
     async def story(site: Site) -> None:
         async with n2_given_up(site):

@@ -152,7 +152,7 @@ def delay_handoff(node: Node, seconds: float) -> None:
     select = node.handoff._select
 
     async def select_late(*arguments: Any) -> None:
-        await asyncio.sleep(seconds)
+        await asyncio.sleep(seconds if arguments[1] is node.handoff._kept else 0)
         await select(*arguments)
 
     node.handoff._select = select_late  # type: ignore[method-assign, assignment]

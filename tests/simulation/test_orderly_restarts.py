@@ -150,8 +150,9 @@ def test_a_node_wakes_while_the_others_are_busy_with_their_snapshots(nodes: int,
         *stopping, paused = sorted(site.world.nodes)
         async with standing_still(site, paused):
             await change(site, "a", "n1")
+            agreements = [site.node(each).agreement for each in stopping]
             stopped = asyncio.create_task(stop(site, stopping, seconds=0.5))
-            await site.until(lambda: all(site.node(each).agreement.has_retired for each in stopping))
+            await site.until(lambda: all(each.has_retired for each in agreements))
             if moment == "reading":
                 await stopped
                 site.world.disks.recent_seconds = 3
@@ -337,6 +338,12 @@ def test_a_side_whose_snapshot_has_no_list_wins(drain_seconds: float) -> None:
     on_site(story, 2)
 
 
+async def check_flushed(site: Site, may_miss: Sequence[str]) -> None:
+    """The flush costs no job, and the side that has refused them brings no old one back."""
+    await asyncio.sleep(FLUSH_SECONDS)
+    await check(site, may_miss=[key for key in may_miss if not key.startswith(("job:", "cart:"))])
+
+
 def test_a_minority_without_a_list_has_the_majority_flush() -> None:
     async def story(site: Site) -> None:
         await serve_apart_and_stop(site)
@@ -344,8 +351,7 @@ def test_a_minority_without_a_list_has_the_majority_flush() -> None:
         snapshots["n3"] = replace(snapshots["n3"], writes=None)
         await start(site, ["n3"])
         await site.world.until_whole(60)
-        await asyncio.sleep(FLUSH_SECONDS)
-        await check(site, may_miss=[key for key in site.allowed if key not in CARTS])
+        await check_flushed(site, may_miss=list(site.allowed))
 
     on_site(story)
 
@@ -361,8 +367,11 @@ def test_a_side_that_cannot_lose_keeps_its_writes_and_flushes_older_entries(reas
             await site.until(lambda: not site.configuration.may_be_split, 700)
         await start(site, sorted({"n1", "n2"} - site.world.nodes.keys()))
         await site.world.until_whole(60)
-        await asyncio.sleep(FLUSH_SECONDS)
-        await check(site, may_miss=[key for key in site.allowed if ":b:" not in key and key not in CARTS])
+        if reason != "its list is incomplete":  # Their last holder was away for over ten minutes.
+            site.allowed |= {
+                key: {None, *each} for key, each in site.allowed.items() if key.startswith("job:")
+            }
+        await check_flushed(site, may_miss=[key for key in site.allowed if ":b:" not in key])
 
     on_site(story)
 

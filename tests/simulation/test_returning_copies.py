@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from unittest.mock import patch
 
 import pytest
 
+from cacheservice.errors import NoOwnerReachable
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Increment, Set
 from tests.simulation import redis_commands
@@ -77,12 +79,11 @@ async def clear_by_scan(site: Site, prefix: str) -> None:
         await site.write(keys, deletes=True)
 
 
-@pytest.mark.parametrize("name", ["page", "job"], ids=["evictable", "noeviction"])
 @pytest.mark.parametrize("absence", [a_pause, slow_stops, a_slow_stop_during_a_pause])
 @pytest.mark.parametrize("by_script", [True, False], ids=["script", "scan"])
-def test_a_colocated_namespace_stays_cleared(absence: Absence, name: str, by_script: bool) -> None:
+def test_a_colocated_namespace_stays_cleared(absence: Absence, by_script: bool) -> None:
     async def story(site: Site) -> None:
-        keys, prefix = await fill_colocated(site, name), f"{name}:"
+        keys, prefix = await fill_colocated(site, "page"), "page:"
         async with absence(site, keys[0]):
             assert await site.lost(keys) == keys
             if by_script:
@@ -91,6 +92,20 @@ def test_a_colocated_namespace_stays_cleared(absence: Absence, name: str, by_scr
                 await clear_by_scan(site, prefix)
         await site.world.until_whole(120)
         assert await site.lost(keys) == keys
+
+    on_site(story)
+
+
+@pytest.mark.parametrize("absence", [a_pause, slow_stops, a_slow_stop_during_a_pause])
+def test_a_colocated_namespace_that_never_evicts_waits_for_its_holders(absence: Absence) -> None:
+    async def story(site: Site) -> None:
+        keys = await fill_colocated(site, "job")
+        async with absence(site, keys[0]):
+            assert await site.refused(keys) == keys
+            with pytest.raises(NoOwnerReachable):
+                await clear_by_script(site.world, "job:", site.host.node_id)
+        await site.world.until_whole(120)
+        assert not await site.lost(keys)
 
     on_site(story)
 
@@ -121,7 +136,10 @@ def test_a_primary_warns_if_it_has_no_room_for_the_last_copies(caplog: pytest.Lo
 
     # No namespace is left to lend much memory.
     policies = dict.fromkeys(("job", *"abcdefgh"), NamespacePolicy(is_noeviction=True))
-    on_site(story, max_bytes=1_000_000, shared=list(policies), namespaces=Namespaces(by_name=policies))
+    with patch.object(
+        Namespaces, "noeviction_digest", return_value=0
+    ):  # As in a roll from an earlier version.
+        on_site(story, max_bytes=1_000_000, shared=list(policies), namespaces=Namespaces(by_name=policies))
     assert "dropping noeviction entries" in caplog.text
 
 
@@ -138,16 +156,16 @@ def test_edits_and_transactions_that_find_no_entry_are_not_undone(absence: Absen
     }
 
     async def story(site: Site) -> None:
-        keys = [f"job:{{a}}{number}" for number in range(len(edits))]
+        keys = [f"page:{{a}}{number}" for number in range(len(edits))]
         for key, command in zip(keys, edits, strict=True):
             await redis_commands.call(site.host, command.format(key))
-        await site.write(["job:{a}kept"])
+        await site.write(["page:{a}kept"])
         async with absence(site, keys[0]):
-            assert await site.lost(["job:{a}kept"])
+            assert await site.lost(["page:{a}kept"])
             for key, command in zip(keys, edits.values(), strict=True):
                 await redis_commands.call(site.host, command.format(key))
         await site.world.until_whole(120)
-        assert not await site.lost(["job:{a}kept"])
+        assert not await site.lost(["page:{a}kept"])
         assert await redis_commands.call(site.host, f"EXISTS {' '.join(keys)}") == b":0\r\n"
 
     on_site(story, 5)

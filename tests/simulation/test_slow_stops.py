@@ -83,7 +83,8 @@ def test_no_entry_is_lost_and_no_change_undone(nodes: int, stopping: int, away: 
         node_ids = sorted(site.world.nodes)[-stopping:]
         await stop(site, node_ids, apart / 20)
         await change(site)
-        assert await site.lost(JOBS)
+        assert await site.lost(ITEMS)
+        assert await site.refused(JOBS)
         await asyncio.sleep(away)
         await start(site, node_ids, apart)
         assert not await lost(site)
@@ -139,15 +140,15 @@ def test_changes_during_the_snapshot_and_invalidations_by_tag_hold() -> None:
 
 @pytest.mark.parametrize("is_returning", [False, True])
 @pytest.mark.parametrize("listing", LISTINGS)
-def test_what_a_scan_lists_can_be_deleted_also_with_noeviction(listing: str, is_returning: bool) -> None:
+def test_what_a_scan_lists_can_be_deleted(listing: str, is_returning: bool) -> None:
     async def story(site: Site) -> None:
         await stop(site, ["n2", "n3"])
         if is_returning:
             await start(site, ["n2", "n3"])
             await site.until(lambda: len(site.configuration.members) == 3)
-        async for keys in pages(site.world, listing, "job:"):
+        async for keys in pages(site.world, listing, "item:"):
             await site.write(keys, deletes=True)
-        site.allowed |= {key: {None} for key in JOBS}
+        site.allowed |= {key: {None} for key in ITEMS}
         await start(site, [] if is_returning else ["n2", "n3"])
         assert not await lost(site)
 
@@ -180,7 +181,8 @@ def test_nodes_that_do_not_return_hold_nothing_up(end: str) -> None:
         await change(site)
         await site.until(lambda: not site.configuration.is_moving, 12)
         assert site.configuration.away.keys() == {"n4", "n5"}
-        assert await site.lost(list(theirs))
+        assert await site.lost(sorted(theirs - set(JOBS)))
+        assert set(await site.refused(JOBS)) == theirs & set(JOBS)
         if end == "forget":
             await site.host.node.proposer.forget(["n4", "n5"])
         await site.until(lambda: not site.configuration.rebalancing_delay, MAX_WAIT_MS / 1_000, step=1)
@@ -290,8 +292,12 @@ def test_a_new_owner_trusts_no_copy_that_it_had_yet_to_verify() -> None:
         n1.handoff.has_unowned, n1.handoff._is_paused = True, lambda: True  # As just after another handoff.
         await site.write(theirs, deletes=True)
         await asyncio.gather(*(site.world.drain(site.world.nodes[each], 3) for each in ("n2", "n3")))
-        assert theirs
-        assert not await site.lost(theirs)
+        assert await site.refused(theirs)
+        await site.host.node.proposer.forget(["n2", "n3"])
+        n1.handoff._is_paused = lambda: False
+        n1.handoff.wake()
+        await asyncio.sleep(5)
+        assert not await site.lost([key for key in theirs if key not in CARTS])
 
     on_site(story)
 
@@ -332,6 +338,6 @@ def test_nothing_is_lost_or_undone_whenever_nodes_run_out_of_time_and_return(see
             assert now() < 300
         await events
         missing = await lost(site)
-        assert missing.isdisjoint(CARTS) if seed % 2 else not missing
+        assert missing.isdisjoint(CARTS + JOBS) if seed % 2 else not missing
 
     on_site(story, 3 + seed // 2 % 4, seed, zones=1 + seed // 8 % 2)

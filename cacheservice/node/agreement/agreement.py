@@ -58,6 +58,7 @@ from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.succession.given_up import may_end_listing
 from cacheservice.node.succession.lagging import may_advance
+from cacheservice.node.succession.noeviction import has_copied
 from cacheservice.node.tasks import Tasks
 from cacheservice.ring import RingMember
 
@@ -141,6 +142,7 @@ class Agreement:
         self._replication = replication
         self._vote = Vote() if storage is None else storage.vote
         self._retention_digest = namespaces.retention_digest()
+        self._noeviction_digest = namespaces.noeviction_digest()
         self._siblings = Siblings(peers.node_id)
         self._confirmed_at: dict[str, int] = {}
         """By member, when the message was sent whose response has last confirmed this term."""
@@ -189,6 +191,8 @@ class Agreement:
                 self.absences.dead() | self.absences.overdue()
             )
             or self.absences.delay_left_ms() == 0
+            or bool(self.absences.lost_holders())
+            or has_copied(current, progress)
             or may_end_listing(current, self._node_id, progress)
             or may_advance(current, self._node_id, progress)
         )
@@ -365,6 +369,8 @@ class Agreement:
             resumed_process=self.recovered.resumed_process,
             awaited=self.recovered.awaited if is_waiting else frozenset(),
             lists_after_drain=True,
+            noeviction_digest=self._noeviction_digest,
+            has_noeviction_entries=self.recovered.has_noeviction_entries,
             away_ms=self.absences.away_ms(),
             view_digest=self._peers.view.digest,
             moves_with=self._siblings.awaited(self._peers.view, self._clock.now_ms()),
@@ -530,7 +536,8 @@ class Agreement:
 
     def known_nodes(self) -> set[str]:
         """Returns the other nodes that hold keys or have a vote."""
-        known = {node_id for node_id, _ in self.voters()} | self._peers.view.active
+        awaited = self._ownership.configuration.noeviction_holders
+        known = {node_id for node_id, _ in self.voters() | awaited} | self._peers.view.active
         if not self._ownership.term:  # Starting nodes may be founding a cluster before gossip says so.
             known |= self._peers.view.starting
         return known - {self._node_id}

@@ -95,7 +95,7 @@ class Heartbeats:
         agreement, current = self._agreement, self._ownership.configuration
         agreement.links.keep_only(known)
         agreement.reports.keep_only(known, current.members)
-        if others := self._peers.lifelines.keys() - agreement.voters():
+        if others := self._peers.lifelines.keys() - agreement.voters() - current.noeviction_holders:
             for voter in others - {(node_id, each.disk) for node_id, each in current.away.items()}:
                 del self._peers.lifelines[voter]
 

@@ -101,7 +101,7 @@ def _are_in_conflict(*votes: Vote) -> bool:
     return (
         earlier.volatile.forks[0] != later.volatile.forks[0]
         and later.volatile.majority_term > 0
-        and {*earlier.placements, *later.placements} != {Guarantee.VOLATILE}
+        and (earlier.needs_disks or later.needs_disks)
         and shared_ring(later.target).failure_domain_count > 1
     )
 

@@ -163,6 +163,7 @@ class Proposer:
             lacks_seeds=not self._seeds.are_met,
             silent_seeds=frozenset(self._seeds.silent),
             min_members=self._ownership.min_members,
+            lost_holders=self._absences.lost_holders(),
             expired_delay=self._ownership.configuration.delayed_since
             if self._absences.delay_left_ms() == 0
             else 0,

@@ -12,6 +12,8 @@ OVERDUE_MS = 15_000
 """Time after which an excluded node's keys get new owners, although gossip has not declared it dead."""
 RESTART_MS = 2_000
 """Replaces OVERDUE_MS for a key's last holders if they have exited and have disks: all may be restarting."""
+NOEVICTION_WAIT_MS = 600_000
+"""Time for which volatile `noeviction` keys wait for a node that may have their entries."""
 PATIENCE_MS = 15_000
 """Time for which clients must reach a side without a majority before it serves all default keys."""
 
@@ -29,6 +31,8 @@ class Absences:
         """The excluded nodes that are known to have left the terms in which they were members."""
         self._away_since: dict[str, int] = {}
         """When this node learned that each of `Configuration.away` had left."""
+        self._awaited_since: dict[str, int] = {}
+        """The same for `Configuration.noeviction_holders` and `Configuration.ahead`."""
         self._clients_seen: tuple[int, int] | None = None
         """When clients first and last reached this node since it began to wait for silent voters."""
 
@@ -38,6 +42,8 @@ class Absences:
         self._aware.intersection_update(excluded if is_unbroken else ())
         known = self._away_since if current.delayed_since == before.delayed_since else {}
         self._away_since = {node_id: known.get(node_id, now) for node_id in current.away}
+        awaited = current.ahead.union(dict(current.noeviction_holders))
+        self._awaited_since = {each: self._awaited_since.get(each, now) for each in awaited}
         if not current.volatile.is_contested:
             self._clients_seen = None
 
@@ -89,6 +95,20 @@ class Absences:
                 return 0
         return max(
             0, min(self._away_since.values()) + current.rebalancing_delay.wait_ms - self._clock.now_ms()
+        )
+
+    def noeviction_left_ms(self) -> dict[str, int]:
+        """Returns the time for which `noeviction` keys still wait for each absent node."""
+        now = self._clock.now_ms()
+        return {each: max(0, since + NOEVICTION_WAIT_MS - now) for each, since in self._awaited_since.items()}
+
+    def lost_holders(self) -> frozenset[str]:
+        """Returns those whose time is up, or whose entries have ended with their processes."""
+        state = self._ownership.configuration.noeviction
+        return frozenset(
+            node_id
+            for node_id, left_ms in self.noeviction_left_ms().items()
+            if not left_ms or (state and node_id in state.diskless and self._peers.has_stopped(node_id))
         )
 
     # A missing majority.

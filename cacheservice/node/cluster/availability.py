@@ -12,8 +12,8 @@ from enum import IntEnum, StrEnum
 from math import ceil, inf
 
 from cacheservice.errors import format_names
-from cacheservice.node.cluster.absences import OVERDUE_MS, PATIENCE_MS
-from cacheservice.node.cluster.configuration import MIN_STRICT_COPIES, Configuration, Placement
+from cacheservice.node.cluster.absences import NOEVICTION_WAIT_MS, OVERDUE_MS, PATIENCE_MS
+from cacheservice.node.cluster.configuration import MIN_STRICT_COPIES, Configuration, Loss, Placement
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.ring import shared_ring
@@ -48,6 +48,7 @@ class Cause(StrEnum):
     PILING_UP = "loads-pile-up"
     NAMESPACE_FULL = "a-namespace-is-full"
     EVICTED = "a-database-has-lost-entries"
+    LOST = "noeviction-entries-were-lost"
     NO_ROOM_FOR_COPIES = "replicas-have-no-room"
     MISSING_REPLICAS = "entries-have-too-few-copies"
     CRITICAL_DOMAIN = "the-loss-of-one-machine-would-stop-keys"
@@ -138,6 +139,11 @@ class Facts:
     """The namespaces that never evict, and have entries here for which a replica has no room."""
     evicted: frozenset[str] = frozenset()
     """The colocated namespaces whose entries without a time to live were evicted within EVICTED_HOURS."""
+    noeviction: frozenset[str] = frozenset()
+    """The volatile namespaces that never evict; "" is the default one."""
+    noeviction_left_seconds: Mapping[str, int] = field(default_factory=dict)
+    loss: Loss | None = None
+    """`Noeviction.loss`, if that was within EVICTED_HOURS."""
     at_limit: frozenset[str] = frozenset()
     """The origins whose queue for max_concurrent_loads has been backed up lately."""
     piling_up: frozenset[str] = frozenset()
@@ -307,11 +313,11 @@ def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Pr
         return Problem(
             Cause.NO_MAJORITY,
             f"exactly half of the nodes serve only reads and plain writes: {_away(facts, absent)}",
-            f"wait: {format_names(current.members)} will serve everything but locks {_when(facts)}",
+            f"wait: {format_names(current.members)} will serve all cached keys, but no locks, {_when(facts)}",
             facts.unreachable & absent,
         )
     if guarantee is Guarantee.VOLATILE:
-        return None
+        return _noeviction_outage(facts)
     if placed.has_lost_keys():
         return Problem(
             Cause.MISSING_DATA,
@@ -320,6 +326,53 @@ def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Pr
         )
     failing = facts.failing_disks & current.members
     return _failing_disks(failing) if failing else None
+
+
+def _noeviction_outage(facts: Facts) -> Problem | None:
+    current = facts.configuration
+    if not current.ahead and Guarantee.NOEVICTION not in current.placements:
+        return None
+    placed = current.placements.get(Guarantee.NOEVICTION, current.volatile)
+    awaited = current.ahead | current.awaited_holders.get(Guarantee.NOEVICTION, frozenset())
+    ring = shared_ring(placed.ring)
+
+    def is_refused(name: str) -> bool:
+        if current.ahead or name not in ring.colocated:
+            return bool(awaited) or placed.has_lost_keys()
+        in_sync = placed.in_sync(ring.owners(f"{name}:", placed.copies))
+        return not any(placed.is_present(each, current.records) for each in in_sync)
+
+    if not (names := list(filter(is_refused, facts.noeviction))):
+        return None
+    keys = f"noeviction keys of {_namespaces(names)}"
+    if not awaited:
+        reason = f"{keys} have lost their up-to-date holders, and the remaining copies are being merged"
+        return Problem(Cause.MISSING_DATA, reason, "wait: these entries are the first in the handoff")
+    doubt = "may have been written elsewhere" if current.ahead else "have no up-to-date copy in reach"
+    left = max(facts.noeviction_left_seconds.get(each, NOEVICTION_WAIT_MS // 1_000) for each in awaited)
+    return Problem(
+        Cause.MISSING_DATA,
+        f"{keys} {doubt}: {_away(facts, awaited)}",
+        f"bring {format_names(awaited)} back; what only they have is given up in {left} s, "
+        f"or at once after `cacheservice forget {' '.join(sorted(awaited))}`",
+        facts.unreachable & awaited,
+    )
+
+
+def _lost(facts: Facts) -> Iterator[Problem]:
+    if (loss := facts.loss) is None:
+        return
+    spread = facts.noeviction - shared_ring(facts.configuration.target).colocated
+    parts = [f"{_namespaces(names)}" for names in [facts.noeviction & loss.colocated] if names]
+    if spread:
+        parts.append(f"about {max(loss.share, 0.01):.0%} of the keys of {_namespaces(spread)}")
+    if parts:
+        yield Problem(
+            Cause.LOST,
+            f"noeviction entries may have been lost in the last {EVICTED_HOURS} hours: "
+            f"{format_names(loss.node_ids)} had the only up-to-date copies of {', and of '.join(parts)}",
+            'create these jobs or sessions again; with journal = "write", they survive any crash',
+        )
 
 
 def _failing_disks(nodes: Collection[str]) -> Problem:
@@ -345,6 +398,7 @@ def _warnings(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Itera
         blamed, absent = blamed | missed, down | _best_names(missed)
     if current.rivals and Guarantee.VOLATILE in facts.guarantees and not facts.has_too_few_members:
         yield locks_refused(current)
+    yield from _lost(facts)
     if facts.is_flushing_after_merge:
         yield Problem(
             Cause.MERGE_FLUSH,
@@ -407,7 +461,7 @@ def _awaited(facts: Facts) -> Problem:
     if not facts.configuration.delays_rebalancing:
         return Problem(
             Cause.AWAITED,
-            f"{_subject(away, *verbs)}, and may have the only copies of some default entries, which miss",
+            f"{_subject(away, *verbs)}, and may have the only copies of some cached entries, which miss",
             f"bring {format_names(away)} back within {facts.delay_left_seconds} s; stop no other node",
         )
     ring = shared_ring(placed.ring)

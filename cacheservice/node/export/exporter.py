@@ -219,7 +219,7 @@ class Exporter:
         if not (cursor.unread and self._has_sections_of(cursor)):
             return self._node_id
         section, position = divmod(point_of(cursor.unread[0][0]), 1 << 64)
-        layout = self._ownership.layout(self._sections.guarantee(section))
+        layout = self._ownership.layout(self._sections.placed_by(section))
         return _arc_at(layout, self._sections.common_prefix(section), position)[0].primary or self._node_id
 
     def _has_sections_of(self, cursor: Cursor) -> bool:
@@ -305,6 +305,11 @@ class Exporter:
             reached = min(end, bound_at(span_end))
             if holders.primary and not holders.in_sync:
                 self._miss(cursor, _lost())
+            is_apart = self._may_lack_noeviction(start[0], cursor.prefix)
+            if is_apart:
+                self._miss(
+                    cursor, NotReady("noeviction keys cannot be exported until their holders are back")
+                )
             if not holders.primary:
                 self._miss(cursor, NotReady(f"a range of keys cannot be exported: {holders.refusal}"))
             elif holders.primary != self._node_id:
@@ -321,6 +326,8 @@ class Exporter:
                 if not holders.in_sync:
                     self._ownership.drop_stale([key.decode() for key in found])
                     found = {key: stored for key, stored in found.items() if self._shard.holds(key.decode())}
+                if is_apart:
+                    found = {key: stored for key, stored in found.items() if self._is_current(key.decode())}
                 if found:
                     reached = page.add(found, start, reached, self._clock.now_ms())
                     yield len(found)
@@ -332,6 +339,17 @@ class Exporter:
         if not unread:
             self._drop(_name_of(cursor))
         unread.extendleft(reversed(foreign))
+
+    def _may_lack_noeviction(self, section: int, prefix: str) -> bool:
+        """Whether the section's primaries may lack `noeviction` entries that other nodes have."""
+        if (state := self._ownership.configuration.noeviction) is None:
+            return False
+        is_apart = state.is_apart and not self._sections.common_prefix(section)
+        return (is_apart or bool(state.ahead)) and self._sections.has_noeviction(section, prefix)
+
+    def _is_current(self, key: str) -> bool:
+        is_noeviction = self._namespaces.of(key).placed_by is Guarantee.NOEVICTION
+        return not is_noeviction or self._ownership.has_missed_no_write(key)
 
     def _miss(self, cursor: Cursor, error: Exception, *nodes: str) -> None:
         """Records whose entries may be missing, or raises the error if the caller needs them all.
@@ -424,7 +442,7 @@ class Exporter:
 
     def _spans_of(self, section: int) -> _Spans:
         if section not in self._spans:
-            layout = self._ownership.layout(self._sections.guarantee(section))
+            layout = self._ownership.layout(self._sections.placed_by(section))
             self._spans[section] = _Spans(layout, self._node_id, self._sections.common_prefix(section))
         return self._spans[section]
 

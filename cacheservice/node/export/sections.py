@@ -17,7 +17,7 @@ from cacheservice.node.shard.colocation import Colocation
 
 MAX_SECTIONS: Final = 127
 """A section's number is the first byte of a signed integer."""
-_SPREAD: Final = len(list(Guarantee))
+_SPREAD: Final = int(Guarantee.STRICT) + 1
 
 
 class Sections:
@@ -60,3 +60,14 @@ class Sections:
     def guarantee(self, section: int) -> Guarantee:
         prefix = self.common_prefix(section)
         return self._namespaces.of(prefix).guarantee if prefix else Guarantee(section)
+
+    def placed_by(self, section: int) -> Guarantee:
+        prefix = self.common_prefix(section)
+        return self._namespaces.of(prefix).placed_by if prefix else Guarantee(section)
+
+    def has_noeviction(self, section: int, prefix: str) -> bool:
+        """Whether the section has volatile `noeviction` keys with the prefix."""
+        if self.common_prefix(section):
+            return self.placed_by(section) is Guarantee.NOEVICTION
+        names = self._namespaces.noeviction_names(prefix) if section == Guarantee.VOLATILE else []
+        return any(name not in self._colocation.names for name in names)

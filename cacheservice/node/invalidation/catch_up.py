@@ -8,8 +8,9 @@ A returning node is at once the primary of the keys that no other member is up t
 no read lease until it is complete. Nobody could learn the versions of these entries while it was away, so the
 missed range tombstones remove them whatever their versions are.
 
-If some of those have overflowed their table, it drops all default entries of these keys, even with
-noeviction. A full handoff compares its other entries.
+If some of those have overflowed their table, it drops all cached entries of these keys. Of the `noeviction`
+ones it drops those with tags, and the others only if a lost prefix may have covered such a namespace. A full
+handoff compares its other entries.
 """
 
 from __future__ import annotations
@@ -96,6 +97,8 @@ class CatchUp:
         """A range tombstone that was made without this node has a higher version."""
         self._forgotten = 0
         """The highest version of the range tombstones that were dropped before this node could fetch them."""
+        self._forgotten_noeviction = 0
+        """The same for `RangeTombstones.forgotten_noeviction`."""
         self._missed_after: int | None = None
         """The table's last serial number when this node joined; None once it is complete."""
         self._joined_at = 0
@@ -122,8 +125,9 @@ class CatchUp:
         current = self._ownership.configuration
         if before.term:
             self._marks.append(_Mark(before.term, current.term, self._sender.settled_until()))
-        if current.delayed_since != before.delayed_since:
-            self._table.delay_changed(is_delayed=bool(current.rebalancing_delay))
+        awaited, was_awaited = (each.noeviction_holders for each in (current, before))
+        if current.delayed_since != before.delayed_since or awaited != was_awaited:
+            self._table.delay_changed(is_delayed=bool(current.rebalancing_delay or awaited))
         if not self._ownership.joined:
             return
         if not is_unbroken:
@@ -165,7 +169,9 @@ class CatchUp:
     def _may_be_in_sync(self) -> bool:
         """Whether this node may be up to date for default keys, as their other owners are no better."""
         current = self._ownership.configuration
-        ranks = current.volatile.ranks
+        ranks, split = current.volatile.ranks, current.placements.get(Guarantee.NOEVICTION)
+        if split and current.noeviction and self._node_id in {*split.disks, *current.noeviction.partial}:
+            return True
         if self._node_id not in current.volatile.disks:
             return False
         return hold_all_copies(current, {each for each in ranks if ranks[each] >= ranks[self._node_id]})
@@ -222,6 +228,7 @@ class CatchUp:
                 raise NotReady("the cluster's configuration has changed")
             await self._apply(page.tombstones)
             self._forgotten = max(self._forgotten, page.forgotten)
+            self._forgotten_noeviction = max(self._forgotten_noeviction, page.forgotten_noeviction)
             has_gap |= page.has_gap or page.forgotten > self._since
             if not (after := page.next_after):
                 return has_gap
@@ -243,7 +250,8 @@ class CatchUp:
         tombstones, last = table.page(after, table.added, sending.TOMBSTONES_PER_REQUEST)
         has_gap = serial is not None and after < table.dropped_until
         forgotten = max(table.forgotten, self._forgotten) if has_gap or serial is None else 0
-        return Missed(tombstones, last if last < table.added else 0, has_gap, forgotten)
+        noeviction = max(table.forgotten_noeviction, self._forgotten_noeviction)
+        return Missed(tombstones, last if last < table.added else 0, has_gap, forgotten, noeviction)
 
     def _can_tell(self, node_id: str, joined: int) -> bool:
         """Whether this node knows that the other has joined, so that its confirmations tell coordinators."""
@@ -282,18 +290,29 @@ class CatchUp:
     def _remove_unseen(self, missed: Span, *, has_gap: bool) -> None:
         """Hides and removes the entries that only absent nodes had, if the missed rows may cover them."""
         shard, table, since, joined_at = self._shard, self._table, self._since, self._joined_at
-        layout = self._ownership.layout(Guarantee.VOLATILE)
+        cached, kept = map(self._ownership.layout, (Guarantee.VOLATILE, Guarantee.NOEVICTION))
+        is_split = self._ownership.is_split
 
         def covers_all() -> bool:
             return has_gap or missed.after < table.dropped_until
 
         def is_outdated(key: str, packed: bytes) -> bool:
-            return (
-                version_of(packed) < joined_at
-                and self._namespaces.of(key).guarantee is Guarantee.VOLATILE
-                and self._node_id in layout.holders(key).in_line
-                and (covers_all() or table.matches_later(key, tags_of(packed), missed.after, since))
-            )
+            placed_by, tags = self._namespaces.of(key).placed_by, tags_of(packed)
+            if version_of(packed) >= joined_at or placed_by in (Guarantee.DURABLE, Guarantee.STRICT):
+                return False
+            if placed_by is Guarantee.VOLATILE:
+                is_in_doubt, is_last = covers_all(), self._node_id in cached.holders(key).in_line
+            else:
+                forgotten, holders = (
+                    max(table.forgotten_noeviction, self._forgotten_noeviction),
+                    kept.holders(key),
+                )
+                is_in_doubt = covers_all() and (bool(tags) or forgotten > since)
+                # The copy of an owner that is behind may yet be merged.
+                is_last = self._node_id in holders.in_line or (
+                    is_split and (is_in_doubt or not holders.primary)
+                )
+            return is_last and (is_in_doubt or table.matches_later(key, tags, missed.after, since))
 
         def removed(key: str) -> None:
             shard.disk.discarded(key, 0)

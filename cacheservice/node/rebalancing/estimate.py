@@ -106,8 +106,10 @@ class HandoffMeter:
         """Counts more entries that have a receiver."""
         self.entries_left += entries
 
-    def sending_begins(self, mean_bytes: int) -> None:
-        self._to_move = _work(max(1, self.entries_left), self.entries_left * mean_bytes)
+    def sending_begins(self, mean_bytes: int, share: float = 1.0) -> None:
+        """The selected entries are from this `share` of those that the handoff has yet to send."""
+        selected = _work(max(1, self.entries_left), self.entries_left * mean_bytes)
+        self._to_move = self._moved + selected / share
         self._samples.clear()
 
     def round_began(self, round_: Round, *, is_repeat: bool) -> None:

@@ -14,6 +14,9 @@ reads reorder them between the passes, and an interrupted handoff goes on with t
     _TO_CHECK, _REFUSED  to be visited again at the end
     NO_MARK              nothing to send, but the purge must look at it: it is sent, leaves, or is new
 
+The partitions that never evict are a *stage* of their own, which comes first: a second fault would cost their
+entries, and the others can be loaded again.
+
 A node pauses while it lags itself. A key with an excluded owner keeps its mark, and its pass is repeated.
 There is no final comparison of all keys, so a receiver must never confirm an entry that it has not stored.
 
@@ -30,6 +33,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from cacheservice.clock import Clock
@@ -53,6 +57,7 @@ from cacheservice.node.rebalancing.plan import (
     retained,
 )
 from cacheservice.node.rebalancing.refusals import Refusals
+from cacheservice.node.rebalancing.survivors import Survivors
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import resolve
@@ -110,6 +115,20 @@ _PASSES = (
 )
 
 
+@dataclass(slots=True)
+class _Stage:
+    """Some partitions of the store, and how far the present handoff is with them."""
+
+    store: PartitionedStore
+    """Those whose entries the handoff moves."""
+    whole: PartitionedStore
+    is_verified: bool = False
+    has_selected: bool = False
+    position: int = 0
+    """Where `_purge` or `_select` resumes."""
+    passes_done: int = 0
+
+
 class _Interrupted(Exception):
     """The term has ended, or must end first. The work resumes where it was, unless another handoff begins."""
 
@@ -132,6 +151,7 @@ class Handoff:
         transfer: Transfer,
         refusals: Refusals,
         missed: MissedKeys,
+        survivors: Survivors,
         fallback_keys: Hints,
         is_paused: Callable[[], bool],
         may_lack_copies: Callable[[], bool],
@@ -146,6 +166,8 @@ class Handoff:
         """The last `Configuration.handoff` in which this node has dropped its outdated entries."""
         self.completed = 0
         """The last `Configuration.handoff` in which this node has sent all its entries."""
+        self.copied = 0
+        """The same for its entries that never evict."""
         self.has_unowned = False
         """Whether this node may have entries of keys whose writes it no longer receives."""
         self.stops_at = 0
@@ -161,7 +183,9 @@ class Handoff:
         self._refusals = refusals
         self._missed = missed
         self._fallback_keys = fallback_keys
-        self._retaining = PartitionedStore(Store(1), partitions_with(shard, is_retained=True))
+        self._survivors = survivors
+        self._no_store = Store(1)
+        self._retaining = PartitionedStore(self._no_store, partitions_with(shard, is_retained=True))
         """The partitions that a partial handoff walks."""
         self._is_paused = is_paused
         self._may_lack_copies = may_lack_copies
@@ -170,12 +194,11 @@ class Handoff:
         """The last `Configuration.full_handoff` after which this node has dropped all unowned entries."""
         self._has_missed_no_write = False
         """Whether the handoff needs no walk to verify, because `_select` meets the few entries in doubt."""
-        self._passes_done = 0
-        self._has_selected = False
-        self._position = 0
-        """The position in the store at which `_purge` or `_select` resumes."""
+        self._kept, self._rest = self._new_stages(ownership.configuration)
+        self._after = self._stage(ownership.configuration, lambda _: True)
+        """The purge after a handoff."""
         self._sole_position = 0
-        """The same for `_send_sole_copies`."""
+        """The position in the store at which `_send_sole_copies` resumes."""
         self._sole_until: int | None = None
         """The `Clock.now_ms` at which that gives up; None until it has begun."""
         self._wake = asyncio.Event()
@@ -194,16 +217,19 @@ class Handoff:
             self.has_unowned |= before.is_moving and before.target != current.target
             is_member = self._ownership.joined > 0
             self._has_missed_no_write = before.is_placed and is_member and not self._ownership.stale_below
+            self._kept, self._rest = self._new_stages(current)
             if self._has_missed_no_write:
                 self.verified = current.handoff
-            self._passes_done = self._position = self.refused = 0
-            self._has_selected = False
+                self._kept.is_verified = self._rest.is_verified = True
+            self.refused = 0
             self.meter = HandoffMeter(self._node_id, current.handoff, self._transfer)
         if self._node_id in before.successors.node_ids and current.successors != before.successors:
             is_same = current.successors.since == before.successors.since
             self.has_unowned |= not (is_same and self._node_id in current.successors.node_ids)
         if not current.is_moving and (before.is_moving or current.handoff != before.handoff):
-            self.has_unowned, self.verified, self._position = True, current.handoff, 0
+            self.has_unowned, self.verified = True, current.handoff
+            self._after = self._stage(current, lambda _: True)
+        self._survivors.term_began(before)
         self.wake()
 
     async def resume(self, saved: Configuration) -> None:
@@ -229,7 +255,7 @@ class Handoff:
         current = self._ownership.configuration
         if not current.is_moving or not self._ownership.joined or self.completed == current.handoff:
             return 0
-        return max(0, self.meter.entries_left) if self._has_selected else len(self._shard.store)
+        return max(0, self.meter.entries_left) if self._rest.has_selected else len(self._shard.store)
 
     async def run(self) -> None:
         while True:
@@ -260,62 +286,118 @@ class Handoff:
             return
         if not current.is_moving:
             if self.has_unowned:
-                await self._purge(current.term, verifies=False)
+                await self._purge(current.term, self._after, verifies=False)
+                self.has_unowned = False
                 self._on_progress()
             return
         if self.completed == current.handoff:
             return
-        if self.verified != current.handoff:
-            await self._purge(current.term, verifies=True)
-            self.verified = current.handoff
-            self._on_progress()
-        store = self._store(is_partial=current.is_partial)
-        if not self._has_selected:
-            await self._select(current.term, store)
-            if not current.is_partial:
-                self._ownership.stray_below = 0
-        while self._passes_done < len(_PASSES):
-            if not await self._send_marked(current.term, _PASSES[self._passes_done]):
-                for pass_ in _PASSES[self._passes_done + 1 : QUARTERS]:
-                    await self._send_marked(current.term, pass_)
-                return
-            if self._passes_done == QUARTERS - 1:  # Only now, because other keys may have become hot.
-                await self._run_marking(current.term, store.mark_hottest(_TO_CHECK, 1 / QUARTERS))
-            self._passes_done += 1
-        if not current.is_whole:
+        try:
+            await self._copy_kept(current)
+        except _NoRoom:  # The other entries need not wait for room.
+            await self._advance(current, self._rest)
+            raise
+        if not (
+            await self._advance(current, self._rest) and self.copied == current.handoff and current.is_whole
+        ):
             return
         if current.is_partial and self.stops_at and self._may_lack_copies():
             await self._send_sole_copies(current.term)
         await self._send_tombstones(current.term)
-        await self._send_completions(current.term)
+        await self._send_completions(current.term, self._rest)
         await self._sync_disk()
         self._check(current.term)
         self.completed = current.handoff
         self._on_progress()
 
-    async def _select(self, term: int, store: Store | PartitionedStore) -> None:
+    async def _copy_kept(self, current: Configuration) -> None:
+        """Does the stage of the partitions that never evict, and reports its end."""
+        if self._survivors.is_due:
+            if not current.is_whole:
+                return
+            await self._sift(current)
+        if self.copied != current.handoff and await self._advance(current, self._kept) and current.is_whole:
+            await self._send_completions(current.term, self._kept)
+            self.copied = current.handoff
+            self._on_progress()
+
+    async def _sift(self, current: Configuration) -> None:
+        """Drops the copies of merging keys that may be outdated; see survivors.py."""
+        async for _, found in self._steps(self._kept.store.keys_from()):
+            versions: dict[str, int] = {}
+            async for part in self._steps(chunks(found, DROPS_PER_STEP)):
+                self._check(current.term)
+                versions |= self._survivors.sift(part)
+            for node_id in sorted(current.members - {self._node_id}):
+                held = await self._transfer.held(node_id, list(versions), current.term, are_used=False)
+                self._check(current.term)
+                for (key, version), theirs in zip(versions.items(), held, strict=True):
+                    if theirs > version:
+                        self._shard.discard(key)
+        self._check(current.term)
+        self._survivors.sifted = current.handoff
+
+    async def _advance(self, current: Configuration, stage: _Stage) -> bool:
+        """Verifies, selects and sends the stage's entries. Returns False if some are postponed."""
+        term = current.term
+        if not stage.is_verified:
+            await self._purge(term, stage, verifies=True)
+            stage.is_verified = True
+        if stage is self._kept:
+            self._survivors.verified()
+        if self.verified != current.handoff and self._kept.is_verified and self._rest.is_verified:
+            self.verified, self.has_unowned = current.handoff, False
+            self._on_progress()
+        if not stage.has_selected:
+            await self._select(term, stage)
+        if self._kept.has_selected and self._rest.has_selected and not current.is_partial:
+            self._ownership.stray_below = 0
+        while stage.passes_done < len(_PASSES):
+            if not await self._send_marked(term, stage, _PASSES[stage.passes_done]):
+                for pass_ in _PASSES[stage.passes_done + 1 : QUARTERS]:
+                    await self._send_marked(term, stage, pass_)
+                return False
+            if stage.passes_done == QUARTERS - 1 and stage is self._rest:
+                # Only now, because other keys may have become hot.
+                await self._run_marking(term, stage.store.mark_hottest(_TO_CHECK, 1 / QUARTERS))
+            stage.passes_done += 1
+        return True
+
+    async def _select(self, term: int, stage: _Stage) -> None:
         """Marks the entries that have a receiver, and verifies strays unless `_purge` has done so."""
-        if not self._position:
-            if len(self._shard.store):
+        store = stage.store
+        if not stage.position:
+            if len(self._shard.store) and not self._kept.has_selected:
                 await asyncio.sleep(PAUSE_SECONDS)
             await self._run_marking(term, store.mark_all(TAKEN))
         selection = Selection(self._shard, self._ownership, _UNSENT)
-        async for position, keys in self._steps(store.keys_from(self._position)):
+        async for position, keys in self._steps(store.keys_from(stage.position)):
             async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
                 self._check(term)
                 self.meter.selected(selection.mark(self._moving(part)))
             if (unverified := selection.take_unverified()) and self._has_missed_no_write:
                 await self._purge_keys(unverified, term, verifies=True)
             self._check(term)
-            self._position = position
+            stage.position = position
             self.meter.advanced()
         self._check(term)
-        self._has_selected = True
-        size = sum([part.bytes for part in store.parts.values()])
-        self.meter.sending_begins(size // max(1, len(store)))
+        stage.has_selected = True
+        if count := len(store):
+            later = 0 if self._rest.has_selected else len(self._rest.store)
+            size = sum([part.bytes for part in store.parts.values()])
+            self.meter.sending_begins(size // count, count / (count + later))
 
-    def _store(self, *, is_partial: bool) -> Store | PartitionedStore:
-        return self._retaining if is_partial else self._shard.store
+    def _new_stages(self, current: Configuration) -> tuple[_Stage, _Stage]:
+        """Returns the stage of the partitions that never evict, and that of the others."""
+        return self._stage(current, lambda part: not part.evicts), self._stage(
+            current, lambda part: part.evicts
+        )
+
+    def _stage(self, current: Configuration, has: Callable[[Store], bool]) -> _Stage:
+        parts = {name: part for name, part in self._shard.store.parts.items() if has(part)}
+        retaining = self._retaining.parts.values()
+        moved = {name: part for name, part in parts.items() if part in retaining or not current.is_partial}
+        return _Stage(PartitionedStore(self._no_store, moved), PartitionedStore(self._no_store, parts))
 
     def _moving(self, keys: list[str]) -> list[str]:
         """Returns the keys whose entries the present handoff moves."""
@@ -326,7 +408,7 @@ class Handoff:
         failure: str = await resolve(self._shard.disk.finish_handoff(TIMEOUT_MS, is_partial=is_partial))
         current = self._ownership.configuration
         stays = current.is_in_target(self._node_id)
-        if failure and stays and len(current.records) > 1 and len(current.placements) > 1:
+        if failure and stays and len(current.records) > 1 and current.needs_disks:
             raise PeerUnreachable(self._node_id, failure, maybe_executed=False)
 
     def _check(self, term: int) -> None:
@@ -336,21 +418,22 @@ class Handoff:
     def _steps(self, items: Iterable[T]) -> Steps[T]:
         return Steps(self._scheduler, "handoff", items)
 
-    async def _purge(self, term: int, *, verifies: bool) -> None:
+    async def _purge(self, term: int, stage: _Stage, *, verifies: bool) -> None:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
         current, missed = self._ownership.configuration, self._missed.keys
         is_partial = current.is_partial and self._purged == current.full_handoff and not missed.has_gap
-        store = self._store(is_partial=is_partial)
+        store = stage.store if is_partial else stage.whole
         has_visited = self.completed == current.handoff and not current.is_partial
-        async for position, keys in self._steps(store.keys_from(self._position, skips_taken=has_visited)):
+        stored = len(self._retaining if is_partial else self._shard.store)
+        async for position, keys in self._steps(store.keys_from(stage.position, skips_taken=has_visited)):
             out_of_sync = await self._purge_keys(keys, term, verifies=verifies)
-            self._position = position
-            self.meter.verified(len(keys), out_of_sync, len(store))
-        for keys in chunks(missed if is_partial else (), MAX_BATCH_KEYS):
+            stage.position = position
+            self.meter.verified(len(keys), out_of_sync, stored)
+        for keys in chunks(missed if is_partial and stage is not self._kept else (), MAX_BATCH_KEYS):
             await self._purge_keys(keys, term, verifies=verifies)
         await self._run_marking(term, store.mark_all(NO_MARK))
         self._check(term)
-        self._position, self.has_unowned = 0, False
+        stage.position = 0
         if not current.is_moving and current.rebalancing_delay is None:
             self._purged = current.full_handoff
             self._missed.clear()
@@ -386,7 +469,8 @@ class Handoff:
             self._check(term)
             for key in keys:
                 holders = self._ownership.holders(key)
-                if self._node_id in holders.absent_nodes:
+                is_split = self._ownership.is_split and self._namespaces.of(key).is_noeviction
+                if self._node_id in holders.absent_nodes and not is_split:
                     for node_id in dict.fromkeys([primary, *holders.targets]):
                         lacking.setdefault(node_id, []).append(key)
                 elif self._shard.version(key) == versions[key]:
@@ -408,10 +492,9 @@ class Handoff:
         async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
             mark_keys(self._shard, part, mark)
 
-    async def _send_marked(self, term: int, pass_: _Pass) -> bool:
+    async def _send_marked(self, term: int, stage: _Stage, pass_: _Pass) -> bool:
         """Does one pass, in rounds. Returns False if keys are postponed. The next call continues it."""
-        store = self._store(is_partial=self._ownership.configuration.is_partial)
-        marked = store.take_marked(pass_.mark, pass_.share)
+        marked = stage.store.take_marked(pass_.mark, pass_.share)
         keys: list[str] | None = []
         is_complete = True
         while keys is not None:
@@ -436,7 +519,7 @@ class Handoff:
 
     async def _send_round(self, term: int, round_: Round, pass_: _Pass) -> int:
         """Sends a round, and marks the entries that need another visit. Returns how many are _REFUSED."""
-        self.meter.round_began(round_, is_repeat=pass_.mark != _UNSENT)
+        self.meter.round_began(round_, is_repeat=pass_.mark != _UNSENT and self._rest.has_selected)
         refusals = await self._send(term, round_, if_room=pass_.if_room, are_used=pass_.are_used)
         if pass_.mark == _REFUSED:
             await self._settle_refusals(term, refusals)
@@ -479,20 +562,22 @@ class Handoff:
     async def _send_tombstones(self, term: int) -> None:
         """Sends the tombstones of those keys whose remaining copies are being merged."""
         ownership = self._ownership
-        if len(ownership.configuration.placements) > 1:
+        if ownership.configuration.needs_disks:
             round_ = Round(self._node_id, ownership)
             async for keys in self._steps(chunks(self._shard.tombstones.keys())):
                 self._check(term)
                 round_.add([key for key in keys if ownership.holders(key).is_merging])
             await self._settle_refusals(term, await self._send(term, round_, if_room=True, are_used=False))
 
-    async def _send_completions(self, term: int) -> None:
+    async def _send_completions(self, term: int, stage: _Stage) -> None:
         """Sends completion records to the new owners, also for keys that have no entry."""
         for keys in chunks(list(self._shard.completions.histories), MAX_BATCH_KEYS):
             by_node: dict[str, list[str]] = {}
             async for part in self._steps(chunks(keys)):
                 self._check(term)
                 for key in self._moving(part):
+                    if self._shard.part(key).evicts != (stage is self._rest):
+                        continue
                     holders = self._ownership.holders(key)
                     if holders.absent_nodes and not (holders.in_sync or self._missed.may_have(key)):
                         continue  # Its absence here must not remove the entry that the absent node has.
@@ -510,8 +595,13 @@ class Handoff:
     ) -> list[tuple[str, str]]:
         """Sends each node what it lacks. Returns the node and key of each refusal. Raises PeerUnreachable."""
         self._check(term)
+        send = partial(self._transfer.send_missing, are_used=are_used)
+        # A receiver would answer with the versions in its list, or of entries that it has yet to sift.
+        is_merge = self._ownership.configuration.merges_noeviction and any(
+            map(self._survivors.is_merging, round_.keys)
+        )
         sends = [
-            self._transfer.send_missing(node_id, keys, term, if_room=if_room, are_used=are_used)
+            (self._transfer.send if is_merge else send)(node_id, keys, term, if_room=if_room)
             for (node_id, _), keys in round_.by_receiver.items()
         ]
         outcomes = await asyncio.gather(*sends, return_exceptions=True)

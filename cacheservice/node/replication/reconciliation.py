@@ -410,7 +410,7 @@ class Reconciliation:
 
         Raises NotReady unless this node is the primary.
         """
-        if not self._ownership.may_serve([offer.key for offer in offers]):
+        if not self._ownership.may_serve([offer.key for offer in offers], is_offer=True):
             raise NotReady("this node is not the primary of these keys")
         shard, changes = self._shard, []
         discarded: list[str] = []

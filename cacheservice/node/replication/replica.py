@@ -111,6 +111,8 @@ class Replica:
             self._replicator.forked.received(changes)
         if self._replicator.given_up.is_listing:
             self._replicator.given_up.add(changes)
+        if self._replicator.survivors.is_listing:
+            self._replicator.survivors.add(changes)
         self.observer.received(sender, changes)
         self._shard.unconfirmed.release(sender, changes)
         if disk.refuses(keys):
@@ -266,6 +268,8 @@ class Replica:
                 holders = self._ownership.holders(key)
                 if holders.primary == self._node_id and sender not in holders.in_sync:
                     versions[row] = self._shard.stored_version(key)
+        if self._ownership.configuration.merges_noeviction:
+            versions = self._replicator.survivors.with_listed(keys, versions)
         if self._shard.disk.failure and all(map(self._ownership.is_primary, keys)):
             return versions  # The sender only verifies its copies, so that it can take over from this node.
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
@@ -310,7 +314,9 @@ class Replica:
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
 
     def _is_too_early(self, keys: list[str]) -> bool:
-        """Whether `Ownership.drop_stale` would still drop the entries that an absent node gives back."""
+        """Whether this node would still drop entries that are merged, or that an absent node gives back."""
+        if self._replicator.survivors.is_due and any(map(self._replicator.survivors.is_merging, keys)):
+            return True
         ownership, delay = self._ownership, self._ownership.configuration.rebalancing_delay
         # Absent nodes give back while they verify, so two of them would wait for each other.
         if delay is None or self._node_id in delay.absent_nodes or not ownership.may_have_stale():

@@ -26,6 +26,7 @@ from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.rebalancing.refusals import Refusals
+from cacheservice.node.rebalancing.survivors import Survivors
 from cacheservice.node.replication.forked_writes import ForkedWrites
 from cacheservice.node.replication.given_up_writes import GivenUpWrites
 from cacheservice.node.replication.schedule import Schedule
@@ -121,6 +122,7 @@ class Replicator:
         self.missed = MissedKeys(node_id, scheduler, budgets, shard.completions, ownership)
         self.forked = ForkedWrites(shard, namespaces, budgets, clock, ownership)
         self.given_up = GivenUpWrites(shard, budgets, clock, ownership)
+        self.survivors = Survivors(node_id, shard, namespaces, budgets, ownership)
         self.in_flight = InFlight()
         self.window = window
         self.refusals = Refusals(
@@ -199,6 +201,7 @@ class Replicator:
 
     def term_began(self, is_unbroken: bool) -> None:
         """Sends the waiting writes to their new replicas, or fails them if another node has taken over."""
+        self.survivors.adopt(self._ownership.configuration)
         self._shard.unconfirmed.term_began(self._primary_to_follow)
         for key in self._shard.unconfirmed.by_key:
             self.hints.add(key)
@@ -243,6 +246,8 @@ class Replicator:
             self.forked.sending(write.original, write.began)
         if self.given_up.is_listing:
             self.given_up.add(write.original)
+        if self.survivors.is_listing:
+            self.survivors.add(write.original)
         delivery = write.delivery = ValueDelivery()
         by_node: dict[str, list[int]] = {}
         grouped: dict[str, list[int]] = {}

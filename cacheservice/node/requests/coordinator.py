@@ -12,6 +12,7 @@ from collections.abc import Coroutine, Sequence
 from functools import partial
 from typing import Any
 
+from cacheservice.clock import Clock
 from cacheservice.errors import AnswerTooLarge, CacheServiceError, OutcomeUnknown, Postponed, WrongOwner
 from cacheservice.limits import BYTES_PER_TURN
 from cacheservice.node.batches.columns import Reads
@@ -139,6 +140,7 @@ class Coordinator:
         shard: Shard,
         namespaces: Namespaces,
         max_response_bytes: int,
+        clock: Clock,
         ownership: Ownership,
         router: Router,
         transport: Transport,
@@ -150,12 +152,13 @@ class Coordinator:
         self._shard = shard
         self._namespaces = namespaces
         self.max_response_bytes = max_response_bytes
+        self._clock = clock
         self._ownership = ownership
         self._router = router
         self._transport = transport
         self._primary = primary
         self._forwarder = forwarder
-        self._lost_results = LostResults(shard.clock, ownership, router, forwarder)
+        self._lost_results = LostResults(clock, ownership, router, forwarder)
         self._pop_queues = PopQueues()
         self._request_id = process
         self.tasks = Tasks()
@@ -192,7 +195,7 @@ class Coordinator:
             elif isinstance(each, ReadCollection) and each.join is not None:
                 has_joins = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
-        began = self._shard.clock.now_ms() if has_pops else 0
+        began = self._clock.now_ms() if has_pops else 0
         results = self.route(operations, timeout_ms, MAX_HOPS, term, may_batch)
         if has_pops and isinstance(results, Deferred):
             return Deferred(self._with_lost_results(operations, results, began))
@@ -218,7 +221,7 @@ class Coordinator:
         return self.spawn(self._pop_queues.in_turn(primary, budget, partial(self._begin_pop, primary, pop)))
 
     def _begin_pop(self, primary: str, pop: WriteCollection, timeout_ms: int) -> MaybeDeferred[list[Result]]:
-        began = self._shard.clock.now_ms()
+        began = self._clock.now_ms()
         try:
             results = self.route([pop], timeout_ms)
         except Exception:

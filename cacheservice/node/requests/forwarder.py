@@ -208,7 +208,7 @@ class Forwarder:
             )
             if pause <= 0 or is_hopeless:
                 for row in pending:
-                    results[row] = self._unavailable(operations[row].key)
+                    results[row] = self._unavailable(operations[row])
                 break
             unreachable = NOWHERE
         return [result for result in results if result is not None]
@@ -232,10 +232,13 @@ class Forwarder:
                 rows.add(row)
         return sorted(rows)
 
-    def _unavailable(self, key: str) -> Result:
-        if self._ownership.is_serving():
-            return self._ownership.no_primary(key)
-        return self._ownership.not_serving()
+    def _unavailable(self, operation: Operation) -> Result:
+        ownership, key = self._ownership, operation.key
+        if not ownership.is_serving():
+            return ownership.not_serving()
+        primary = ownership.holders(key).primary
+        elsewhere = ownership.first_elsewhere(primary, keys_of((operation,))) if primary else None
+        return ownership.no_primary(elsewhere or key, is_with_others=elsewhere is not None)
 
     async def _attempt(
         self,

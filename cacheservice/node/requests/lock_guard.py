@@ -13,14 +13,15 @@ from cacheservice.clock import Clock
 from cacheservice.errors import LockUnavailable, format_key, format_names
 from cacheservice.node.cluster.availability import locks_refused
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.operations import Set
 from cacheservice.node.shard.shard import Shard
 
 
 class LockGuard:
-    def __init__(self, shard: Shard, clock: Clock, ownership: Ownership) -> None:
+    def __init__(self, shard: Shard, namespaces: Namespaces, clock: Clock, ownership: Ownership) -> None:
         self._shard = shard
+        self._namespaces = namespaces
         self._clock = clock
         self._ownership = ownership
         self._term_began_at = 0
@@ -35,7 +36,7 @@ class LockGuard:
     def check(self, write: Set) -> None:
         """Raises LockUnavailable unless the primary may execute the write of an exclusive lock."""
         current, key = self._ownership.configuration, write.key
-        if self._shard.namespaces.of(key).guarantee is not Guarantee.VOLATILE:
+        if self._namespaces.of(key).guarantee is not Guarantee.VOLATILE:
             return
         if current.rivals:
             problem = locks_refused(current)

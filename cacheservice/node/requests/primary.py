@@ -36,6 +36,7 @@ from cacheservice.node.batches.response_size import (
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import (
     EXCLUSIVE_LOCK,
@@ -148,6 +149,7 @@ class Primary:
     def __init__(
         self,
         shard: Shard,
+        namespaces: Namespaces,
         max_response_bytes: int,
         clock: Clock,
         peers: Peers,
@@ -170,7 +172,7 @@ class Primary:
         )
         """`WindowQueue.add`. `Coordinator` sets it."""
         self.transactions = Transactions(shard, clock, ownership, replicator.forked)
-        self.lock_guard = LockGuard(shard, clock, ownership)
+        self.lock_guard = LockGuard(shard, namespaces, clock, ownership)
 
     def apply(self, budget: RequestBudget, operations: Sequence[Operation]) -> MaybeDeferred[list[Result]]:
         """Applies the operations in order and commits their changes. Returns a result or an error for each.

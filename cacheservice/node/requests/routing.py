@@ -34,6 +34,7 @@ from cacheservice.node.operations import (
     Transaction,
     Write,
     WriteCollection,
+    keys_of,
 )
 from cacheservice.node.replication.window import MAX_WINDOW_BYTES
 from cacheservice.node.shard import reading, writing
@@ -158,6 +159,10 @@ class Router:
         """Returns the node to try next, or None if the operation must wait for a term or a read lease."""
         ownership = self._ownership
         holders = ownership.holders(operation.key)
+        if (ownership.is_split or ownership.withholds) and ownership.first_elsewhere(
+            holders.primary, keys_of((operation,))
+        ) is not None:
+            return None
         if isinstance(operation, Get) and operation.nearest:
             if self.can_serve(operation):
                 return self.node_id
@@ -223,6 +228,8 @@ class Router:
         """
         ownership, missing = self._ownership, set(self._agreement.unreachable)
         if self._agreement.has_quorum:
+            if ownership.is_withheld(key):  # A half may only be waiting for a stalled node.
+                return not ownership.is_contested
             if ownership.holders(key).primary or not ownership.term:
                 return False
             if ownership.is_minority:

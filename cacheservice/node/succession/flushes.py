@@ -111,7 +111,7 @@ def _continued(last: Configuration, reported: list[Flush], first_version: int) -
         measured[flush.version] = max(flush.elapsed_ms, measured.get(flush.version, 0))
     for flush in estimated(last, first_version >> LOGICAL_BITS):
         current = flush._replace(elapsed_ms=measured.get(flush.version, flush.elapsed_ms))
-        if is_carried(current) or last.rebalancing_delay is not None:
+        if is_carried(current) or last.rebalancing_delay is not None or last.noeviction_holders:
             yield current
 
 

@@ -30,6 +30,7 @@ participants have accepted it (agreement.py). These are all the rules, in the wo
 7. While rebalancing is delayed for absent nodes, volatile keys keep their placement (delayed_rebalancing.py).
 8. If a silent node is given up with the only copies of volatile keys, the members list which of these they
    write. The node brings the other entries back when it returns (given_up.py).
+9. Volatile keys that never evict wait for their nodes instead, for a limited time (noeviction.py).
 
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
@@ -58,11 +59,12 @@ from cacheservice.node.cluster.configuration import (
     Status,
     Successors,
     Voters,
-    copies_in,
     covering,
     dense_ranks,
+    placed_by,
 )
 from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.succession import noeviction
 from cacheservice.node.succession.delayed_rebalancing import (
     after_handoff,
     next_delay,
@@ -112,6 +114,8 @@ class Survey:
     """The `RebalancingDelay.since` of a delay whose time is up, or one of whose absent nodes has crashed."""
     silent_seeds: frozenset[str] = frozenset()
     """With `lacks_seeds`, their names or addresses, as far as the proposer has checked."""
+    lost_holders: frozenset[str] = frozenset()
+    """The nodes that `noeviction` keys wait for, if their time is up or their entries have ended."""
 
     def accepted(self) -> list[Configuration]:
         """Returns the accepted configurations. Of separately founded clusters, the fullest one counts.
@@ -218,7 +222,7 @@ class Survey:
     def failing_minority(self, nodes: Collection[str]) -> set[str]:
         """Returns the nodes whose disks fail, if they are fewer than half and any keys need a disk."""
         failing = {each for each in nodes if self.statuses[each].progress.has_failing_disk}
-        return failing if 0 < 2 * len(failing) < len(nodes) and len(self.latest().placements) > 1 else set()
+        return failing if 0 < 2 * len(failing) < len(nodes) and self.latest().needs_disks else set()
 
     def slow_minority(self, nodes: Collection[str]) -> set[str]:
         """Returns the nodes that others accuse of late work, if they are fewer than half."""
@@ -299,11 +303,12 @@ def successor(survey: Survey, participants: frozenset[str], term: int) -> Config
     if next_ is None:
         return None
     last, seeds = survey.latest(), survey.silent_seeds if survey.lacks_seeds else None
-    return replace(
+    next_ = replace(
         next_,
         rivals=next_rivals(last, next_, participants | survey.stopped | survey.forgotten, seeds),
         silent_holders=next_silent_holders(last, next_, survey.stopped),
     )
+    return noeviction.with_awaited(last, next_, survey.statuses, survey.forgotten | survey.lost_holders)
 
 
 def changes_nothing(before: Configuration, after: Configuration) -> bool:
@@ -314,7 +319,8 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
             guarantee: (placed.term == each.term, placed.is_minority, placed.is_contested, placed.voters[-1])
             for guarantee, placed in each.placements.items()
         }
-        handoff = each.handoff, each.is_moving, each.lagging
+        copies = bool(each.noeviction and each.noeviction.has_copies), each.merges_noeviction, each.ahead
+        handoff = each.handoff, each.is_moving, each.lagging, copies
         given_up = each.given_up and each.given_up.processes
         return each.records, handoff, each.rebalancing_delay, each.unsent_to, given_up, quorums, each.rivals
 
@@ -395,17 +401,17 @@ class _Succession:
             return None
         delay = None if merge.losers else self._rebalancing_delay(next_, quorums[Guarantee.VOLATILE])
         next_ = with_new_owners_in_line(last, replace(next_, rebalancing_delay=delay))
-        next_ = self._with_given_up(next_, merge)
+        next_ = self._with_noeviction(self._with_given_up(next_, merge), merge)
         next_ = replace(next_, lagging=self._lagging(next_))
         if merge.losers or self._needs_handoff(next_):
             next_ = self._with_handoff(next_, keeps_hints=not merge.losers and self._keeps_hints(next_))
         elif next_.records == last.records:
             next_ = self._with_progress(next_)
-        elected = {
-            guarantee: self._elected(guarantee, placed, quorums[guarantee], next_)
-            for guarantee, placed in next_.placements.items()
-        }
-        return self._with_backlogs(replace(next_, placements=before | elected))
+        elected: dict[Guarantee, Placement] = {}
+        for each, placed in next_.placements.items():
+            guarantee = Guarantee.VOLATILE if each is Guarantee.NOEVICTION else each
+            elected[each] = self._elected(guarantee, placed, quorums[guarantee], next_)
+        return noeviction.with_witnesses(self._with_backlogs(replace(next_, placements=before | elected)))
 
     def _merge(self, live: Mapping[Guarantee, Placement]) -> _Merge:
         """Finds the participants that have served apart from `live`, the placements that have a quorum."""
@@ -478,6 +484,21 @@ class _Succession:
         )
         draft = replace(draft, given_up=given_up)
         return replace(draft, successors=next_successors(last, draft, present, with_lists))
+
+    def _with_noeviction(self, draft: Configuration, merge: _Merge) -> Configuration:
+        survey = self._survey
+        self._last, draft = noeviction.Changes(
+            self._last,
+            draft,
+            survey.statuses,
+            self._is_cold,
+            survey.stopped,
+            survey.forgotten | survey.lost_holders,
+            bool(merge.losers),
+            merge.drops_volatile,
+            survey.accepted(),
+        ).applied()
+        return draft
 
     def _lagging(self, draft: Configuration) -> frozenset[str]:
         """Returns the nodes that have lagged so far, and those whose membership is or was interrupted."""
@@ -573,7 +594,7 @@ class _Succession:
             {},
             {},
         )
-        placements = {each: _placed_by(target, each, empty, records) for each in self._guarantees(target)}
+        placements = {each: placed_by(target, each, empty, records) for each in self._guarantees(target)}
         is_moving = len(target) > 1 and any(each.restored for each in self._present.values())
         if is_moving:
             # Copied files may differ, so only one owner of each key is in sync. The others offer theirs.
@@ -846,6 +867,7 @@ class _Succession:
                 for each, placed in next_.placements.items()
             )
             or (next_.is_whole and any(each.progress.dropped_hints for each in self._present.values()))
+            or (Guarantee.NOEVICTION in last.placements.keys() - next_.placements.keys())
             or (next_.is_whole and last.awaits_room and not self._lacks_room())
         )
 
@@ -869,15 +891,22 @@ class _Succession:
             next_ = replace(next_, placements={each: with_ranks_restored(live[each], next_) for each in live})
         if all(has_handed_off(next_, *each) for each in reports.items()):
             next_ = self._after_handoff(next_, reports) or next_
+        if all(noeviction.has_copied(next_, each) for each in reports.values()):
+            next_ = noeviction.with_copies(next_)
         if next_.rebalancing_delay and all(are_missed_keys_listed(next_, *each) for each in reports.items()):
             next_ = replace(next_, rebalancing_delay=replace(next_.rebalancing_delay, is_replicated=True))
         return next_
 
     def _after_handoff(self, next_: Configuration, reports: Mapping[str, Progress]) -> Configuration | None:
         """Places the entries by the target ring. Returns None if that must wait for lagging nodes."""
-        records, target, live = next_.records, next_.target, dict(next_.placements)
-        if any(placed.has_lost_keys() for placed in live.values()):
+        if any(placed.has_lost_keys() for placed in next_.placements.values()):
             next_ = replace(next_, lost_in=self._term, lost_version=self._first_version)
+        if (split := next_.placements.get(Guarantee.NOEVICTION)) is not None and would_lose_writes(
+            split, placed_by(next_.target, Guarantee.NOEVICTION, split, next_.records), next_, reports
+        ):
+            return None
+        next_ = noeviction.after_handoff(next_)
+        records, target, live = next_.records, next_.target, dict(next_.placements)
         staying = {each.node_id: records[each.node_id] for each in target}
         needed, next_ = set(staying), replace(next_, rebalancing_delay=after_handoff(next_))
         if next_.lagging and self._lacks_room():
@@ -894,7 +923,7 @@ class _Succession:
                 ranked = self._ranked(guarantee, placed, staying)
                 live[guarantee] = replace(ranked, ranks_after_hints=ranked.ranks)
             else:
-                moved = _placed_by(target, guarantee, placed, records)
+                moved = placed_by(target, guarantee, placed, records)
                 if would_lose_writes(placed, moved, next_, reports):
                     return None
                 live[guarantee] = replace(
@@ -1023,23 +1052,3 @@ def _completion_gaps(statuses: Mapping[str, Status]) -> dict[str, int]:
         for prefix, gap_ms in status.completion_gaps_ms.items():
             gaps[prefix] = max(gap_ms, gaps.get(prefix, 0))
     return gaps
-
-
-def _placed_by(
-    ring: tuple[RingMember, ...], guarantee: Guarantee, placed: Placement, records: Mapping[str, MemberRecord]
-) -> Placement:
-    """Returns the placement in which all owners in `ring` are up to date."""
-    ranks = {each.node_id: 0 for each in ring}
-    disks = {node_id: records[node_id].disk for node_id in ranks}
-    copies = copies_in(shared_ring(ring), guarantee)
-    holders = frozenset(() if guarantee is Guarantee.VOLATILE else disks.items())
-    return replace(
-        placed,
-        ring=ring,
-        copies=copies,
-        disks=disks,
-        ranks=ranks,
-        ranks_after_hints=ranks,
-        holders=holders,
-        temporary_replicas=(),
-    )

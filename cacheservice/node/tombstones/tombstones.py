@@ -358,6 +358,8 @@ class RangeTombstones:
         self._budgets = budgets or Budgets()
         self.forgotten = 0
         """Highest version of the invalidations that are no longer remembered; see `forgotten_for`."""
+        self.forgotten_noeviction = 0
+        """The same for the prefixes that may have covered volatile `noeviction` keys."""
         self.dropped_until = 0
         """Highest serial number of those among them that other nodes may need."""
         self._delayed_at: int | None = None
@@ -429,6 +431,7 @@ class RangeTombstones:
         now = self._clock.now_ms()
         if table.time(name) is None:
             if self._is_surplus(tombstone, now):
+                self._note_forgotten(tombstone)
                 return True
             group = group_of(tombstone.kind, tombstone.pattern)
             if group not in self._groups:
@@ -610,7 +613,7 @@ class RangeTombstones:
         kind, pattern = _KINDS_BY_MARK[name[0]], name[1:]
         scope = self._scope_of(kind, pattern)
         self._forgotten[scope] = max(self._forgotten.get(scope, 0), version)
-        self.forgotten = max(self.forgotten, version)
+        self._note_forgotten(RangeTombstone(kind, pattern, version))
         if _travels(kind):
             self.dropped_until = max(self.dropped_until, self._table.last_dropped)
         if self._clock.now_ms() < time + DOUBT_MS:
@@ -625,6 +628,13 @@ class RangeTombstones:
         self._groups[group] -= 1
         if not self._groups[group]:
             del self._groups[group]
+
+    def _note_forgotten(self, tombstone: RangeTombstone) -> None:
+        self.forgotten = max(self.forgotten, tombstone.version)
+        if tombstone.kind not in _TAG_KINDS and _travels(tombstone.kind):
+            for policy in covered_policies(tombstone, self._namespaces):
+                if policy.placed_by is Guarantee.NOEVICTION:
+                    self.forgotten_noeviction = max(self.forgotten_noeviction, tombstone.version)
 
     def _names_of(self, kind: RangeKind, pattern: str) -> list[str]:
         if kind in _TAG_KINDS:

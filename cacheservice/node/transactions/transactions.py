@@ -26,7 +26,7 @@ class Transactions:
         self._shard = shard
         self._clock = clock
         self._ownership = ownership
-        self._drop_stale: DropStale = ownership.drop_stale
+        self._drop_stale: DropStale = ownership.take_keys
         self._forked = forked
         self.on_script_error: OnScriptError | None = None
         self.before_page: BeforePage | None = None

@@ -516,6 +516,130 @@ class Successors(_message.Message):
 Global___Successors: _TypeAlias = Successors  # noqa: Y015
 
 @_typing.final
+class Noeviction(_message.Message):
+    """What is recorded about volatile noeviction keys, beside their placement."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class WitnessesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    WITNESSES_FIELD_NUMBER: _builtins.int
+    LONE_FIELD_NUMBER: _builtins.int
+    HAS_GAP_FIELD_NUMBER: _builtins.int
+    HAS_COPIES_FIELD_NUMBER: _builtins.int
+    PARTIAL_FIELD_NUMBER: _builtins.int
+    DISKLESS_FIELD_NUMBER: _builtins.int
+    IS_APART_FIELD_NUMBER: _builtins.int
+    LOSS_FIELD_NUMBER: _builtins.int
+    AHEAD_FIELD_NUMBER: _builtins.int
+    has_gap: _builtins.bool
+    """True if owners may have missed writes that nobody has listed."""
+    has_copies: _builtins.bool
+    """True if the present handoff has brought the owners in the target ring up to date on these keys."""
+    is_apart: _builtins.bool
+    """True if a node may be in sync for volatile keys without having these."""
+    @_builtins.property
+    def witnesses(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The nodes that have listed writes since an owner fell behind, each with its process; 0 if its list is lost."""
+
+    @_builtins.property
+    def lone(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those among them that may have been a write's only witness."""
+
+    @_builtins.property
+    def partial(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The owners that have crashed, and have restored the entries that were unchanged since a snapshot."""
+
+    @_builtins.property
+    def diskless(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The awaited nodes that have no data directory."""
+
+    @_builtins.property
+    def loss(self) -> Global___Loss:
+        """Absent if no keys were ever given up."""
+
+    @_builtins.property
+    def ahead(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Without a majority: the absent nodes that may have later writes. While there are any, all these keys are refused."""
+
+    def __init__(
+        self,
+        *,
+        witnesses: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        lone: _abc.Iterable[_builtins.str] | None = ...,
+        has_gap: _builtins.bool = ...,
+        has_copies: _builtins.bool = ...,
+        partial: _abc.Iterable[_builtins.str] | None = ...,
+        diskless: _abc.Iterable[_builtins.str] | None = ...,
+        is_apart: _builtins.bool = ...,
+        loss: Global___Loss | None = ...,
+        ahead: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["loss", b"loss"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead", b"ahead", "diskless", b"diskless", "has_copies", b"has_copies", "has_gap", b"has_gap", "is_apart", b"is_apart", "lone", b"lone", "loss", b"loss", "partial", b"partial", "witnesses", b"witnesses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Noeviction: _TypeAlias = Noeviction  # noqa: Y015
+
+@_typing.final
+class Loss(_message.Message):
+    """The noeviction keys that were last given up. Only operators are told."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    COLOCATED_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """The first_version of the term that has done so."""
+    share: _builtins.float
+    """The part of the ring that they alone had, from 0 to 1."""
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The owners that had lost their entries."""
+
+    @_builtins.property
+    def colocated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The colocated namespaces in that part."""
+
+    def __init__(
+        self,
+        *,
+        version: _builtins.int = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        share: _builtins.float = ...,
+        colocated: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["colocated", b"colocated", "node_ids", b"node_ids", "share", b"share", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Loss: _TypeAlias = Loss  # noqa: Y015
+
+@_typing.final
 class Holder(_message.Message):
     """A data directory that may have acknowledged writes. A node can have had several."""
 
@@ -678,6 +802,7 @@ class Configuration(_message.Message):
     RESERVATION_AFTER_DRAIN_FIELD_NUMBER: _builtins.int
     RIVALS_FIELD_NUMBER: _builtins.int
     SILENT_HOLDERS_FIELD_NUMBER: _builtins.int
+    NOEVICTION_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
     first_version: _builtins.int
@@ -706,7 +831,9 @@ class Configuration(_message.Message):
 
     @_builtins.property
     def placements(self) -> _containers.MessageMap[_builtins.int, Global___Placement]:
-        """By guarantee: 0 volatile, 1 durable, 2 strict. Empty if the receiver knows this term."""
+        """By guarantee: 0 volatile, 1 durable, 2 strict, and after a fault 3 for volatile noeviction keys. Empty if the
+        receiver knows this term.
+        """
 
     @_builtins.property
     def lagging(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -756,6 +883,10 @@ class Configuration(_message.Message):
     def silent_holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes in `given_up` that are not known to have stopped. They may have locks that are still held."""
 
+    @_builtins.property
+    def noeviction(self) -> Global___Noeviction:
+        """Absent unless all members have the same noeviction_digest, other than 0."""
+
     def __init__(
         self,
         *,
@@ -782,10 +913,11 @@ class Configuration(_message.Message):
         reservation_after_drain: Global___Reservation | None = ...,
         rivals: _abc.Iterable[_builtins.str] | None = ...,
         silent_holders: _abc.Iterable[_builtins.str] | None = ...,
+        noeviction: Global___Noeviction | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "successors", b"successors"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "noeviction", b"noeviction", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "successors", b"successors"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "rivals", b"rivals", "scanned", b"scanned", "silent_holders", b"silent_holders", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "noeviction", b"noeviction", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "rivals", b"rivals", "scanned", b"scanned", "silent_holders", b"silent_holders", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -948,6 +1080,10 @@ class NodeStatus(_message.Message):
     DISCARDED_LIST_FIELD_NUMBER: _builtins.int
     WRITTEN_FIELD_NUMBER: _builtins.int
     LISTS_AFTER_DRAIN_FIELD_NUMBER: _builtins.int
+    NOEVICTION_DIGEST_FIELD_NUMBER: _builtins.int
+    HAS_NOEVICTION_ENTRIES_FIELD_NUMBER: _builtins.int
+    COPIED_FIELD_NUMBER: _builtins.int
+    DROPPED_NOEVICTION_WRITES_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
     disk: _builtins.int
@@ -1008,6 +1144,14 @@ class NodeStatus(_message.Message):
     """Its part of GivenUp.written. It is sent only between two terms."""
     lists_after_drain: _builtins.bool
     """True if the node knows Configuration.reservation_after_drain, which is only set while all members do."""
+    noeviction_digest: _builtins.int
+    """A checksum of the volatile namespaces that never evict; 0 if there are none."""
+    has_noeviction_entries: _builtins.bool
+    """True if it has restored all entries of these that its last process had."""
+    copied: _builtins.int
+    """The Configuration.handoff in which it has sent all its entries that never evict."""
+    dropped_noeviction_writes: _builtins.bool
+    """True if it is one of Noeviction.witnesses, and has had more writes than it can list."""
     @_builtins.property
     def ring_member(self) -> Global___RingMember:
         """How it asks to be in the ring; absent while it starts or leaves."""
@@ -1122,10 +1266,14 @@ class NodeStatus(_message.Message):
         discarded_list: _builtins.int = ...,
         written: _builtins.bytes = ...,
         lists_after_drain: _builtins.bool = ...,
+        noeviction_digest: _builtins.int = ...,
+        has_noeviction_entries: _builtins.bool = ...,
+        copied: _builtins.int = ...,
+        dropped_noeviction_writes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "lists_after_drain", b"lists_after_drain", "moves_with", b"moves_with", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "copied", b"copied", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "dropped_noeviction_writes", b"dropped_noeviction_writes", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_noeviction_entries", b"has_noeviction_entries", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "lists_after_drain", b"lists_after_drain", "moves_with", b"moves_with", "noeviction_digest", b"noeviction_digest", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

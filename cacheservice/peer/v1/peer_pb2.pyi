@@ -1921,12 +1921,17 @@ class MissedResponse(_message.Message):
     NEXT_AFTER_FIELD_NUMBER: _builtins.int
     HAS_GAP_FIELD_NUMBER: _builtins.int
     FORGOTTEN_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_NOEVICTION_FIELD_NUMBER: _builtins.int
     next_after: _builtins.int
     """0 on the last page."""
     has_gap: _builtins.bool
     """Whether some that belong here are known to have been dropped."""
     forgotten: _builtins.int
     """The highest version of the dropped ones; 0 if it is known that none belongs here."""
+    forgotten_noeviction: _builtins.int
+    """The highest version of all dropped ones that may cover a volatile noeviction entry without tags. If it is absent,
+    any of them may.
+    """
     @_builtins.property
     def range_tombstones(self) -> _containers.RepeatedCompositeFieldContainer[Global___RangeTombstone]:
         """At most 1,000, the oldest first."""
@@ -1938,12 +1943,15 @@ class MissedResponse(_message.Message):
         next_after: _builtins.int = ...,
         has_gap: _builtins.bool = ...,
         forgotten: _builtins.int = ...,
+        forgotten_noeviction: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_noeviction", b"_forgotten_noeviction", "forgotten_noeviction", b"forgotten_noeviction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgotten", b"forgotten", "has_gap", b"has_gap", "next_after", b"next_after", "range_tombstones", b"range_tombstones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_noeviction", b"_forgotten_noeviction", "forgotten", b"forgotten", "forgotten_noeviction", b"forgotten_noeviction", "has_gap", b"has_gap", "next_after", b"next_after", "range_tombstones", b"range_tombstones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__forgotten_noeviction: _TypeAlias = _typing.Literal["forgotten_noeviction"]  # noqa: Y015
+    _WhichOneofArgType__forgotten_noeviction: _TypeAlias = _typing.Literal["_forgotten_noeviction", b"_forgotten_noeviction"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__forgotten_noeviction) -> _WhichOneofReturnType__forgotten_noeviction | None: ...
 
 Global___MissedResponse: _TypeAlias = MissedResponse  # noqa: Y015
 

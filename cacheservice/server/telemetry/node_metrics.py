@@ -583,6 +583,12 @@ class NodeMetrics:
             int(found.warns_of(Cause.MINORITY)),
         )
         series.gauge(
+            "cacheservice.cluster.noeviction_lost",
+            "",
+            "1 for a day after noeviction entries were given up with their last holders, otherwise 0.",
+            int(found.warns_of(Cause.LOST)),
+        )
+        series.gauge(
             "cacheservice.cluster.critical_domains",
             "{domain}",
             "Failure domains, such as machines, whose loss alone would stop some keys.",

@@ -102,6 +102,7 @@ SCENARIOS = {
     ),
     "a minority goes on": Scenario({"cacheservice_cluster_minority": "0x9 1x50"}, "NoMajority"),
     "all holders are away": Scenario({"cacheservice_keys_unavailable": "0x9 1x50"}, "KeysUnavailable"),
+    "jobs are lost": Scenario({"cacheservice_cluster_noeviction_lost": "0x9 1x50"}, "NoevictionEntriesLost"),
     "a node flaps": Scenario({"cacheservice_cluster_terms_total": "0+6x60"}, "TermsChangeOften"),
     "a namespace is full": Scenario({"cacheservice_store_refusals_total": "0x9 1+1x50"}, "NamespaceFull"),
     "a namespace fills up": Scenario(

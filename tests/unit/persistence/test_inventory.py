@@ -399,13 +399,9 @@ async def test_noeviction_entries_are_all_restored_into_less_memory_however_long
         await node.snapshot()
     async with life(tmp_path, max_memory=1 << 20, **settings) as node:
         assert node.held(keys) == keys
-        path = await node.snapshot()
-    async with life(tmp_path, max_memory=1 << 20, **settings) as node:  # Now some are left to the background.
-        node.node.set_view(node.node.peers.view)
-        await node.snapshots.end_restoring(60)
-        assert node.held(keys) != keys
-    await go_on(path.parent, max_memory=1 << 20, journal="none", policy="noeviction")
-    assert path.exists()
+        await node.snapshot()
+    async with life(tmp_path, max_memory=1 << 20, **settings) as node:  # None is left to the background.
+        assert node.held(keys) == keys
 
 
 @pytest.mark.slow

@@ -20,6 +20,8 @@ from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 _EMPTY: Final = 0
 _SOME: Final = 1
 _ALL: Final = 2
+_ALL_CACHED: Final = 3
+"""Like _ALL, except that the filter still holds for keys that never evict."""
 _HEADER_BYTES: Final = 8
 _RANGE_TOMBSTONE: Final = Struct("<BQI")
 _ZEROS: Final = bytes(64 * 1024)
@@ -31,22 +33,31 @@ class ChangeSet:
     def __init__(self, buffer: memoryview) -> None:
         self._buffer = buffer
         self._header = buffer[:_HEADER_BYTES].cast("I")
-        """_EMPTY, _SOME or _ALL, and the size of the range tombstones in bytes."""
+        """One of the states above, and the size of the range tombstones in bytes."""
         self._range_tombstones = buffer[_HEADER_BYTES : len(buffer) // 4]
         self._filter = buffer[len(buffer) // 4 :]
         self._bits: i64 = 8 * len(self._filter)
         self.is_empty: bool = self._header[0] == _EMPTY
         self.has_all: bool = self._header[0] >= _ALL
-        """Whether every key counts as changed."""
+        """Whether every key counts as changed, or at least every one that may be evicted."""
 
     def add(self, key: str) -> None:
-        if not self.has_all:
+        if not self.has_all or self.spares_noeviction:
             self._use()
             for bit in self._bits_of(key):
                 self._filter[bit >> 3] |= 1 << (bit & 7)
 
     def add_all(self) -> None:
         self._header[0], self.is_empty, self.has_all = _ALL, False, True
+
+    def add_all_cached(self) -> None:
+        if not self.has_all:
+            self._header[0], self.is_empty, self.has_all = _ALL_CACHED, False, True
+
+    @property
+    def spares_noeviction(self) -> bool:
+        """Whether keys that never evict count as changed only if they were added."""
+        return not self.has_all or self._header[0] == _ALL_CACHED
 
     def add_range_tombstone(self, tombstone: RangeTombstone) -> None:
         """Appends a range tombstone. If there is no room for it, every key counts as changed."""
@@ -60,10 +71,12 @@ class ChangeSet:
             self._range_tombstones[start : start + len(record)] = record
             self._header[1] = start + len(record)
 
-    def may_have(self, key: str) -> bool:
+    def may_have(self, key: str, *, is_noeviction: bool = False) -> bool:
         if self.is_empty:
             return False
-        return self.has_all or all(self._filter[bit >> 3] >> (bit & 7) & 1 for bit in self._bits_of(key))
+        if self.has_all and not (is_noeviction and self.spares_noeviction):
+            return True
+        return all(self._filter[bit >> 3] >> (bit & 7) & 1 for bit in self._bits_of(key))
 
     def range_tombstones(self) -> list[RangeTombstone]:
         """Returns the range tombstones. After one with an invalid kind or size, every key counts as changed.

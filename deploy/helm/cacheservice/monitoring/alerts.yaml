@@ -126,6 +126,15 @@ groups:
           description: Most often they wait for missing nodes. `cacheservice status` says why, and what to do.
           runbook_url: docs/operations/runbook.md#keys-wait-for-missing-nodes
 
+      - alert: CacheserviceNoevictionEntriesLost
+        expr: >
+          max by (job) (cacheservice_cluster_noeviction_lost{job=~".*cacheservice.*"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Entries that never evict were lost with their nodes
+          description: They may be jobs or sessions. `cacheservice status` names their namespaces.
+          runbook_url: docs/operations/runbook.md#noeviction-entries-were-lost
+
       - alert: CacheserviceTermsChangeOften
         expr: max by (job) (increase(cacheservice_cluster_terms_total{job=~".*cacheservice.*"}[5m])) > 15
         for: 30m

@@ -25,6 +25,7 @@ from cacheservice.node.cluster.configuration import (
 )
 from cacheservice.node.cluster.ownership import Layout
 from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.succession.quorums import QUORUMS
 from cacheservice.node.succession.succession import Survey, changes_nothing, choose_participants, successor
 from cacheservice.peer.v1.peer_pb2 import AgreeRequest
 from cacheservice.ring import Ring, RingMember
@@ -42,7 +43,7 @@ class Nodes:
                 ord(name),
                 1_000 + ord(name),
                 RingMember(name, "", 1, "", 4, 2),
-                guarantees=frozenset(Guarantee),
+                guarantees=frozenset(QUORUMS),
             )
             for name in "abcdefg"
         }
@@ -142,8 +143,8 @@ def test_forgetting_part_of_a_majority_does_not_outvote_the_rest_of_it() -> None
     nodes = Nodes("abcde")
     nodes.elect("abc", dead="de")
     assert served(nodes.draft("de", stopped="abc", forgotten="ab")) == {VOLATILE}
-    assert served(nodes.draft("de", forgotten="abc")) == set(Guarantee)
-    assert served(nodes.draft("cde", forgotten="ab")) == set(Guarantee)
+    assert served(nodes.draft("de", forgotten="abc")) == set(QUORUMS)
+    assert served(nodes.draft("cde", forgotten="ab")) == set(QUORUMS)
 
 
 def test_a_refusal_tells_a_missing_node_from_a_missing_folder() -> None:

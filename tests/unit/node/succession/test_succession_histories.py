@@ -24,6 +24,7 @@ from cacheservice.node.agreement.agreement import PROPOSER_BITS
 from cacheservice.node.cluster.configuration import Configuration, Progress, Status, Vote
 from cacheservice.node.cluster.ownership import Holders, Layout
 from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.succession.quorums import QUORUMS
 from cacheservice.node.succession.succession import Survey, choose_participants, successor, without_unfit
 from cacheservice.ring import RingMember
 from tests.effort import SOAK
@@ -119,7 +120,7 @@ class History:
     def start(self, name: str) -> None:
         disk, ring_member = self.disks[name], RingMember(name, "", 1, "", 4, 2)
         self.running[name] = Status(
-            next(self.ids), disk.id, ring_member, guarantees=frozenset(Guarantee), is_new=True
+            next(self.ids), disk.id, ring_member, guarantees=frozenset(QUORUMS), is_new=True
         )
         self.vote(name, disk.vote)
 
