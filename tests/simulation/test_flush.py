@@ -15,7 +15,7 @@ from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespace
 from cacheservice.node.operations import TO_LOAD, Get, Increment, Set, Touch
 from cacheservice.node.regions.messages import RegionsConfig
 from cacheservice.node.regions.modes import RegionMode, with_mode
-from cacheservice.node.succession.flushes import MAX_FLUSHES
+from cacheservice.node.succession.flushes import MAX_FLUSHES, MERGE_FLUSH_MS
 from cacheservice.node.tombstones.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
 from tests.simulation.pages import KEYS, hits, write
 from tests.simulation.regions.history import History
@@ -388,6 +388,22 @@ def test_a_namespace_that_only_some_nodes_retain_stays_on_these(coordinator: str
         assert not await hits(world)
 
     simulate(story)
+
+
+def test_the_flush_after_a_merge_spares_what_never_evicts() -> None:
+    async def story(world: World) -> None:
+        jobs = [f"jobs:{number}" for number in range(50)]
+        await write(world, jobs)
+        world.nodes["n1"].node.shard.budgets.by_resource["writes without a majority"].limit = 1_000
+        isolate(world, "n1")
+        for _ in range(40):
+            await asyncio.gather(asyncio.sleep(0.5), call(world, "n1", Get("unused")), return_exceptions=True)
+        await write(world, KEYS)
+        await heal(world)
+        await asyncio.sleep(MERGE_FLUSH_MS / 1_000 + 1)
+        assert await hits(world, KEYS + jobs) == set(jobs)
+
+    simulate(story, namespaces=Namespaces(by_name={"jobs": NamespacePolicy(is_noeviction=True)}))
 
 
 @pytest.mark.parametrize("seconds", [0, 10])

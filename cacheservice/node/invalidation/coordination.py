@@ -173,7 +173,14 @@ class Invalidations:
         self._hints = hints
         self._sweeper = Sweeper(shard, shard.budgets, sweeps, ownership.is_primary)
         self.flusher = Flusher(
-            shard, shard.budgets, scheduler, clock, ownership, agreement, self._sweeper.begin
+            shard,
+            shard.namespaces,
+            shard.budgets,
+            scheduler,
+            clock,
+            ownership,
+            agreement,
+            self._sweeper.begin,
         )
         self.observer = ClusterObserver()
         self._forward_timeout_ms = forward_timeout_ms

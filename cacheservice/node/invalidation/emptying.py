@@ -45,6 +45,12 @@ def emptying(namespaces: Namespaces, *, only_database_0: bool, settings_differ: 
     return Emptying(RangeKind.DATABASE_0 if only_database_0 else RangeKind.PREFIX, "", spared)
 
 
+def cached_keys(namespaces: Namespaces) -> str:
+    """Returns the pattern for the keys of the namespaces that can be loaded again, if there are any."""
+    retains_any = any(each.is_retained for each in (namespaces.default, *namespaces.by_name.values()))
+    return _sparing(namespaces, False) if retains_any else ""
+
+
 def _sparing(namespaces: Namespaces, only_database_0: bool) -> str:
     """Lists the namespaces, so that they also stay on a node whose settings differ, or change later."""
     by_default = namespaces.default.is_retained

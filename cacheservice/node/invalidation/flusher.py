@@ -2,7 +2,8 @@
 
 The configuration says which flushes there are (succession/flushes.py), and each node carries them out alone.
 It rejects entries whose moment has passed (`RangeTombstones.running_flushes`), removes those that it holds,
-and records a range tombstone at the end. Only volatile keys are covered.
+and records a range tombstone at the end. Only volatile keys are covered. A flush that no client has asked
+for, as after a partition, spares all journaled and noeviction namespaces.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from cacheservice.key_filters import prefix_of
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Flush
 from cacheservice.node.cluster.ownership import Ownership
+from cacheservice.node.invalidation.emptying import cached_keys
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.succession.flushes import (
     MAX_FLUSHES,
@@ -96,6 +99,7 @@ class Flusher:
     def __init__(
         self,
         shard: Shard,
+        namespaces: Namespaces,
         budgets: Budgets,
         scheduler: Scheduler,
         clock: Clock,
@@ -105,6 +109,7 @@ class Flusher:
     ) -> None:
         """`sweep` begins to remove the entries of recorded range tombstones."""
         self._shard = shard
+        self._cached = cached_keys(namespaces)
         self._scheduler = scheduler
         self._clock = clock
         self._ownership = ownership
@@ -211,7 +216,8 @@ class Flusher:
         self._advance()
 
     def _running_flush(self, flush: Flush, began: int) -> RunningFlush:
-        tombstone = RangeTombstone(FLUSHED_KINDS[flush.kind], flush.pattern, flush.version)
+        pattern = flush.pattern if flush.request or flush.pattern else self._cached
+        tombstone = RangeTombstone(FLUSHED_KINDS[flush.kind], pattern, flush.version)
         return RunningFlush(tombstone, began, flush.over_ms)
 
     def _advance(self) -> None:
