@@ -177,12 +177,21 @@ class ClusterScan:
         Each page has that `fingerprint`. The entries are the fresh ones, and have only `key`
         and `collection`. They may be a few more than `page_size`.
 
-        Raises NotReady if a node neither responds nor is excluded in time, or, unless the scan is
-        `read_only`, while keys are refused.
+        Raises NotReady if a node neither responds nor is excluded in time, or while keys are refused.
+        A `read_only` scan leaves refused cached keys out instead, because those are about to miss.
         """
-        return await self._in_any_term(
-            partial(self._page_in, cursor, request), self._node.now_ms() + timeout_ms
-        )
+        try:
+            return await self._in_any_term(
+                partial(self._page_in, cursor, request), self._node.now_ms() + timeout_ms
+            )
+        except NotReady:
+            if self._node.ownership.is_serving():
+                self._check_served(request)  # Names the cause, if it is that.
+            raise
+
+    def _check_served(self, request: ScanRequest) -> None:
+        if self._node.listing.has_refused_keys(request.prefix, ignores_cached=request.read_only):
+            raise NotReady("keys cannot be listed while some are refused; see `cacheservice status`")
 
     async def _in_any_term(self, work: Callable[[Configuration, int], Awaitable[T]], deadline: int) -> T:
         """Returns `work(configuration, deadline)`, and repeats it after failures. Raises NotReady."""
@@ -215,8 +224,7 @@ class ClusterScan:
         place = cursor // _FINGERPRINTS if cursor % _FINGERPRINTS == fingerprint else 0
         (position, index), phase = divmod(place // 2, len(names)), place % 2
         name, phases = names[index], 2 if self._prunes(request) else 1
-        if not request.read_only and self._node.listing.has_refused_keys(request.prefix):
-            raise NotReady("some keys have no primary")
+        self._check_served(request)
         page, until = ScanResponse(fingerprint=fingerprint), (self._node.now_ms() + deadline) // 2
         while phase < phases and (phase or len(page.entries) < request.page_size):
             part, following = await self._visit(
