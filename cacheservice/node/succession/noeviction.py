@@ -130,6 +130,8 @@ class Changes:
             or self._parts_from_volatile(before, placed, partial)
         )
         state = replace(state, has_copies=state.has_copies and not has_changed)
+        if self.is_cold:
+            state = replace(state, loss=self._loss_by_crash(placed, state))
         if not is_split:
             return last, replace(draft, noeviction=self._with_lost_witnesses(state, ()))
         is_apart = placed.has_lost_keys() or placed.awaited(draft.records) - draft.volatile.awaited(
@@ -145,6 +147,20 @@ class Changes:
         else:  # The difference to this side's own placement begins a handoff.
             last = _with_placement(last, replace(before, holders=frozenset()))
         return last, replace(_with_placement(draft, placed), noeviction=state)
+
+    def _loss_by_crash(self, placed: Placement, state: Noeviction) -> Loss | None:
+        """Like `_loss`, after all nodes have ended. Those that crashed serve, but lack what had changed."""
+
+        def has_crashed(node_id: str) -> bool:
+            if not self._has_restarted(node_id):
+                return False
+            status = self.statuses[node_id]
+            return status.restored != FINAL and not status.has_noeviction_entries
+
+        disks = {each: disk for each, disk in placed.disks.items() if not has_crashed(each)}
+        if disks == placed.disks:
+            return state.loss
+        return _loss(replace(_with_placement(self.draft, replace(placed, disks=disks)), noeviction=state))
 
     def _last_majority(self) -> Configuration | None:
         """Returns a configuration that is ahead of `last`, if these keys were refused since (rule 7)."""
