@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
@@ -28,10 +27,10 @@ NAMESPACES = Namespaces(
 )
 
 
-def is_waiting_job(key: str, result: object) -> bool:
-    """Whether a request was refused, without any effect, because the noeviction key waits for a node."""
-    is_refused = isinstance(result, NoOwnerReachable) and re.search("forget|being merged", result.message)
-    return key.startswith("job:") and bool(is_refused)
+def is_waiting(node: Node, key: str) -> bool:
+    """Whether the node refuses a noeviction key at this moment, without trying to write it."""
+    ownership = node.ownership
+    return ownership.is_withheld(key) or (key.startswith("job:") and not ownership.holders(key).primary)
 
 
 class Site:
@@ -60,9 +59,10 @@ class Site:
         value = None if deletes else b"%d" % next(self._values)
         writes = [Delete(key) if value is None else Set(key, value, tags=tags) for key in keys]
         node = self.node(via) if via else self.host.node
+        waiting = {key for key in keys if is_waiting(node, key)}
         results = await node.forwarder.execute(writes, timeout_ms=TIMEOUT_MS)
         for key, result in zip(keys, results, strict=True):
-            if is_waiting_job(key, result):
+            if key in waiting and isinstance(result, NoOwnerReachable):
                 self.allowed.setdefault(key, {None})
                 continue
             before = self.allowed.get(key, {None}) if isinstance(result, CacheServiceError) else ()
@@ -93,9 +93,10 @@ class Site:
         assert not {key: value for key, value in found.items() if value not in {None, *self.allowed[key]}}
         return [key for key in keys if found[key] not in self.allowed[key]]
 
-    async def refused(self, keys: Sequence[str]) -> list[str]:
+    async def refused(self, keys: Sequence[str], via: str = "") -> list[str]:
         """Returns the keys that are refused. Fails if another is missing, or has an outdated value."""
-        results = await self.host.node.forwarder.execute(list(map(Get, keys)), timeout_ms=TIMEOUT_MS)
+        node = self.node(via) if via else self.host.node
+        results = await node.forwarder.execute(list(map(Get, keys)), timeout_ms=TIMEOUT_MS)
         served = {key: each for key, each in zip(keys, results, strict=True) if isinstance(each, GetResult)}
         for key, result in served.items():
             assert (bytes(result.value) if result.outcome is GetOutcome.HIT else None) in self.allowed[key], (

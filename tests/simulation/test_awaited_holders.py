@@ -307,6 +307,7 @@ def test_no_job_misses_amid_pauses_slow_stops_and_one_crash(seed):
 
     async def story(site):
         world, random = site.world, site.world.rng
+        site.allowed = {key: site.allowed[key] for key in JOBS}
         world.stated_entries = random.choice((0, 100_000, 500_000))
         staying, crashing, *others = random.sample(sorted(world.nodes), len(world.nodes))
 
@@ -330,7 +331,7 @@ def test_no_job_misses_amid_pauses_slow_stops_and_one_crash(seed):
             keys = random.sample(JOBS, 2)
             await site.write(keys, deletes=random.random() < 0.3, via=staying)
             forget_deletions(site)
-            await site.refused(random.sample(JOBS, 5))
+            await site.refused(random.sample(JOBS, 5), staying)
             await asyncio.sleep(random.uniform(0, 0.4))
             assert now() < 400
         await events
