@@ -107,6 +107,8 @@ class StoredWrites(BaseModel):
     has_gap: bool
     given_up: bytes | None = None
     """The fingerprints of the keys that it has written since their last holders were given up."""
+    noeviction: bytes | None = None
+    """The versions of the `noeviction` keys that it has written while an owner was behind, as a block."""
 
 
 class Footer(BaseModel):
@@ -213,7 +215,10 @@ class SnapshotWriter:
             writes=None
             if writes is None
             else StoredWrites(
-                keys=self._compressor.compress(writes.rows), has_gap=writes.has_gap, given_up=writes.given_up
+                keys=self._compressor.compress(writes.rows),
+                has_gap=writes.has_gap,
+                given_up=writes.given_up,
+                noeviction=writes.noeviction and self._compressor.compress(writes.noeviction),
             ),
         )
         text = record.model_dump_json().encode()
@@ -316,12 +321,11 @@ class SnapshotReader:
 
     def writes(self) -> SavedWrites | None:
         """Returns the keys that were written without a majority, if the snapshot lists them."""
-        stored = self.footer.writes
-        return (
-            None
-            if stored is None
-            else SavedWrites(ZstdDecompressor().decompress(stored.keys), stored.has_gap, stored.given_up)
-        )
+        if (stored := self.footer.writes) is None:
+            return None
+        decompress = ZstdDecompressor().decompress
+        noeviction = stored.noeviction and decompress(stored.noeviction)
+        return SavedWrites(decompress(stored.keys), stored.has_gap, stored.given_up, noeviction)
 
     def dictionaries(self) -> list[Dictionary]:
         """Returns the compression dictionaries stored in the snapshot, if any."""

@@ -23,6 +23,7 @@ from cacheservice.node.batches.rows import SnapshotRow
 from cacheservice.node.cluster.configuration import Configuration, Vote
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node
+from cacheservice.node.replication.forked_writes import SavedWrites
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import TOMBSTONE_MS
 from cacheservice.persistence.assembly import part_rows
@@ -129,6 +130,11 @@ class ClusterStop:
             or (self._node.peers.are_all_stopping() and self._stopping.keeps_members_of(configuration))
         )
         return self.is_final
+
+
+def writes_of(node: Node) -> SavedWrites:
+    """Returns the node's lists of written keys, for a final snapshot."""
+    return node.reconciliation.saved()._replace(noeviction=node.replicator.survivors.saved())
 
 
 class Snapshots:
@@ -505,7 +511,7 @@ class Snapshots:
                     async for block in blocks:
                         await in_thread(folder.add, writer, block)
                 hours = node.shard.hourly_reads().hours()
-                writes = node.reconciliation.saved() if self._stop and self._stop.is_final else None
+                writes = writes_of(node) if self._stop and self._stop.is_final else None
                 # No earlier, so that a node which fails to start with new settings can go back.
                 await in_thread(folder.set_durable, node.namespaces, taken)
                 path, footer = await in_thread(

@@ -38,7 +38,7 @@ from cacheservice.persistence.recovery import (
     Stage,
     restore,
 )
-from cacheservice.persistence.snapshot import AFTER_HANDOFF_SECONDS, ClusterStop, capture
+from cacheservice.persistence.snapshot import AFTER_HANDOFF_SECONDS, ClusterStop, capture, writes_of
 from cacheservice.server.config import Settings
 from cacheservice.store import Dictionary, version_of
 
@@ -217,7 +217,7 @@ class Disks:
             await asyncio.sleep(BLOCK_SECONDS)
         if node.node_id in self.full:
             return
-        writes = node.reconciliation.saved() if stop.is_final else None
+        writes = writes_of(node) if stop.is_final else None
         self.snapshots[node.node_id] = SavedSnapshot(
             taken, sorted(blocks, key=itemgetter(0)), [*dictionaries.values()], version, reading, writes
         )

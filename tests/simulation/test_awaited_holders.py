@@ -301,7 +301,7 @@ def test_a_minority_begins_no_queue_anew(end):
     with_jobs(story, has_disks=False)
 
 
-@pytest.mark.parametrize("seed", [*range(4), *in_simulation(range(4, SEEDS))])
+@pytest.mark.parametrize("seed", [*range(3), 11, *in_simulation(sorted({*range(3, SEEDS)} - {11}))])
 def test_no_job_misses_amid_pauses_slow_stops_and_one_crash(seed):
     has_disks = seed % 2 > 0
 

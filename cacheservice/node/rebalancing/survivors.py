@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from cacheservice.node.batches.rows import pack_rows, unpack_rows
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
@@ -78,7 +79,7 @@ class Survivors:
             self._stale_below = 0
 
     def add(self, changes: Sequence[Change]) -> None:
-        """Lists a primary's or a replica's changes. Call it only while `is_listing`."""
+        """Lists a primary's or a replica's changes, which is needed only while `is_listing`."""
         for change in changes:
             key = change.key
             known = self._written.get(key, 0)
@@ -91,6 +92,17 @@ class Survivors:
                     continue
                 self._budget.charge(UNRESTRICTED, size)
             self._written[key] = max(known, change.version, 1)
+
+    def saved(self) -> bytes | None:
+        """Returns the list for a final snapshot; None if it is incomplete."""
+        rows = [(key, version.to_bytes(8)) for key, version in self._written.items()]
+        return None if self.has_gap else pack_rows(rows)
+
+    def restore(self, saved: bytes | None) -> None:
+        """Continues the list of the last process, which has stopped in order."""
+        self.has_gap = saved is None
+        if saved is not None:
+            self.add([Change(key, int.from_bytes(version), None) for key, version in unpack_rows(saved)])
 
     @property
     def is_due(self) -> bool:

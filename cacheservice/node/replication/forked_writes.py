@@ -37,6 +37,8 @@ class SavedWrites(NamedTuple):
     has_gap: bool
     given_up: bytes | None = None
     """See `GivenUpWrites.saved`."""
+    noeviction: bytes | None = None
+    """See `Survivors.saved`."""
 
 
 class ForkedWrite:

@@ -225,17 +225,20 @@ class Changes:
         return status.has_noeviction_entries or (self.is_cold and status.restored > 0)
 
     def _with_lost_witnesses(self, state: Noeviction, awaited: Collection[str]) -> Noeviction:
-        def has_list(node_id: str, process: int) -> bool:
+        def with_list(node_id: str, process: int) -> int:
+            """Returns the process that has the list of this one now, or 0. A final snapshot passes it on."""
             if node_id not in self.draft.members:
-                return node_id in self.draft.records or node_id in awaited
+                return process if node_id in self.draft.records or node_id in awaited else 0
             status = self.statuses[node_id]
-            return status.process == process and not status.progress.dropped_noeviction_writes
+            has_restored = status.has_noeviction_entries and status.vote.accepted.joined(node_id, process)
+            has_list = process and (status.process == process or has_restored)
+            return status.process if has_list and not status.progress.dropped_noeviction_writes else 0
 
         # A node that has missed more invalidations than the others remember reports that like lost hints.
         has_gap = self.has_losers or any(
             self.statuses[each].progress.dropped_hints for each in self.draft.members
         )
-        witnesses = {each: process * has_list(each, process) for each, process in state.witnesses.items()}
+        witnesses = {each: with_list(each, process) for each, process in state.witnesses.items()}
         return replace(state, witnesses=witnesses, has_gap=state.has_gap or has_gap)
 
 

@@ -122,7 +122,7 @@ def test_the_keys_that_were_read_most_are_in_the_closing_record(tmp_path: Path) 
     [
         None,
         SavedWrites(pack_rows([("grün", bytes(29))]), has_gap=True),
-        SavedWrites(pack_rows([]), False, bytes(range(248, 256))),
+        SavedWrites(pack_rows([]), False, bytes(range(248, 256)), pack_rows([("job:1", bytes(8))])),
     ],
 )
 def test_the_keys_written_without_a_majority_round_trip(tmp_path: Path, writes: SavedWrites | None) -> None:
