@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from cacheservice.errors import CacheServiceError
 from cacheservice.node.operations import (
     EXCLUSIVE_LOCK,
     Delete,
+    Increment,
     Operation,
     RateLimit,
     Set,
@@ -56,6 +58,17 @@ def test_a_write_that_changes_nothing_is_a_use(write: Operation | str, use: Oper
     assert list(store) == ["k", "later"]
     assert list(store.take_reads()) == [["k"]], "so that its replicas learn of it"
     assert (node.shard.version("k"), store.stats.hits) == (version, hits)
+
+
+@pytest.mark.parametrize("use", [Increment("k", 1), LIMIT], ids=["beyond the maximum", "of another kind"])
+def test_a_write_that_fails_is_a_use(use: Operation) -> None:
+    node = Node()
+    do(node, f"set k {2**63 - 1}")
+    store = node.shard.part("k")
+    list(store.take_reads())
+    with pytest.raises(CacheServiceError):
+        do(node, use)
+    assert list(store.take_reads()) == [["k"]]
 
 
 @pytest.mark.parametrize(
