@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, NamespaceFull
 from cacheservice.tools.importers.arrivals import Arrival
 
 
@@ -67,4 +67,6 @@ class KeyTally:
 def reason_of(error: CacheServiceError) -> str:
     """Describes why the cluster has refused an entry."""
     field_, bound = error.metadata.get("field"), error.metadata.get("bound")
+    if isinstance(error, NamespaceFull) and bound:  # Its bound is not that of one value.
+        return f"no room ({bound})"
     return f"{field_} must be {bound}" if field_ and bound else error.reason

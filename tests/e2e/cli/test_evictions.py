@@ -71,6 +71,15 @@ def test_an_import_into_too_small_a_cluster_fails_until_that_is_accepted(
     assert (accepted.exit_code, accepted.stderr[:9]) == (0, "warning: ")
 
 
+def test_an_import_says_that_a_namespace_that_never_evicts_has_no_room(server: RedisProcess) -> None:
+    fill(server.client.set, "jobs", 20)
+    namespaces = {"jobs": {"policy": "noeviction", "share": 0.1}}
+    with local_cluster(1, max_memory="16MiB", namespaces=namespaces) as cluster:
+        result = cli("import", server.url, "--target", cluster.addresses[0], "--allow-eviction")
+    assert result.exit_code == 1
+    assert "left out: no room (at most 1258290 bytes in the namespace)" in result.stdout
+
+
 def test_a_full_cache_that_loses_imported_keys_for_other_reasons_is_no_failure(
     small: LocalCluster, cache: SyncClient, server: RedisProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
