@@ -192,6 +192,50 @@ def test_a_burst_of_pops_waits_before_it_takes_large_elements(size: int, is_serv
     simulate(0, 3, play, has_disks=False)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("pop", ["ListPop", "RPOP {q}list"])
+@pytest.mark.parametrize("also_paused", ["", "replica primary"])
+def test_large_jobs_of_other_workers_do_not_displace_an_awaited_result(pop: str, also_paused: str) -> None:
+    """While a caller's node pauses, others pop more than the records and their copies can hold."""
+
+    async def play(world: World) -> None:
+        roles = roles_of(world)
+        primary, _, other = roles.values()
+
+        async def push() -> None:
+            request = pb.ListPushRequest(key="{q}list", elements=[b"job-1".ljust(600_000)])
+            await primary.serve(collections.decode(request), TIMEOUT_MS)
+
+        async def take(node: SimNode) -> list[bytes]:
+            [result] = await node.serve(operation_of(pop, 0), TIMEOUT_MS)
+            assert not isinstance(result, CacheServiceError), result
+            return jobs_in(result)
+
+        for _ in range(9):
+            await push()
+        world.delays[other.node_id, primary.node_id] = 0.2
+        awaited = [other.spawn(take(other)) for _ in range(2)]
+        await asyncio.sleep(0.1)
+        world.delays.clear()
+        pause = asyncio.ensure_future(world.stand_still(other, 50))
+        taken = []
+        for _ in range(130):
+            await push()
+            taken += await take(primary)
+        assert not pause.done()
+        for role in also_paused.split():
+            await world.stand_still(roles[role], 7)
+            await asyncio.sleep(5)
+        await pause
+        for each in awaited:
+            taken += await each
+        await world.until_whole(120)
+        assert len(taken) == 132
+        assert await call(primary, "LLEN {q}list") == b":7\r\n"
+
+    simulate(0, 3, play, has_disks=False)
+
+
 def test_a_node_that_wakes_executes_no_pop_that_had_not_arrived() -> None:
     async def play(world: World) -> None:
         primary, _, other = roles_of(world).values()

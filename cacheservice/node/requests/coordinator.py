@@ -49,6 +49,7 @@ from cacheservice.node.requests.batcher import (
 )
 from cacheservice.node.requests.forwarder import Forwarder
 from cacheservice.node.requests.lost_results import LostResults
+from cacheservice.node.requests.pop_ids import PopIds
 from cacheservice.node.requests.pop_queues import PopQueues
 from cacheservice.node.requests.primary import Primary
 from cacheservice.node.requests.routing import (
@@ -85,8 +86,12 @@ class _Attempt:
 class _Pops:
     """A client's request with pops. `done` gets its results, and cancelling that cancels the `work`."""
 
-    def __init__(self, operations: Sequence[Operation], work: Deferred[list[Result]], began: int) -> None:
+    def __init__(
+        self, operations: Sequence[Operation], work: Deferred[list[Result]], began: int, ids: dict[int, int]
+    ) -> None:
         self.operations = operations
+        self.ids = ids
+        """By position, the ids that the request has taken from `PopIds`."""
         self.began = began
         self.done: EagerFuture[list[Result]] = EagerFuture()
         self._work = work
@@ -160,7 +165,7 @@ class Coordinator:
         self._forwarder = forwarder
         self._lost_results = LostResults(clock, ownership, router, forwarder)
         self._pop_queues = PopQueues()
-        self._request_id = process
+        self._pop_ids = PopIds(process)
         self.tasks = Tasks()
         self._window = primary.window
         self._batcher = Batcher(self._begin_batch)
@@ -188,30 +193,46 @@ class Coordinator:
                 attempt_ms = max(attempt_ms, each.timeout_ms)
                 if isinstance(each, Transaction):
                     has_pops = has_pops or each.may_pop
-                elif isinstance(each, WriteCollection) and each.is_pop and not each.request_id:
-                    is_identified = self._identify(each)
-                    if is_identified and len(operations) == 1:  # A batch has no room for a late result.
+                elif isinstance(each, WriteCollection) and each.is_pop and self._needs_id(each):
+                    each.idempotent = False  # An idempotency key would not return the elements.
+                    if len(operations) == 1:  # A batch has no room for a late result.
                         return self._queue_pop(each, timeout_ms)
+                    each.request_id = self._pop_ids.take()
             elif isinstance(each, ReadCollection) and each.join is not None:
                 has_joins = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
-        began = self._clock.now_ms() if has_pops else 0
+        if has_pops:
+            return self._execute_pops(operations, timeout_ms, term, may_batch)
         results = self.route(operations, timeout_ms, MAX_HOPS, term, may_batch)
-        if has_pops and isinstance(results, Deferred):
-            return Deferred(self._with_lost_results(operations, results, began))
         return self._with_joins(operations, results, timeout_ms) if has_joins else results
 
-    def _identify(self, pop: WriteCollection) -> bool:
-        """Gives a pop a request id, so that it can be retried. Returns False if it needs none."""
+    def _needs_id(self, pop: WriteCollection) -> bool:
+        """Whether a pop has no request id, and may have to be retried."""
         ownership, has_journal = self._ownership, self._shard.disk.has_journal
-        if pop.lease_token or not (
+        return not (pop.request_id or pop.lease_token) and (
             ownership.needs_replication or has_journal or not ownership.is_primary(pop.key)
-        ):
-            return False
-        self._request_id += 1
-        pop.request_id = self._request_id
-        pop.idempotent = False  # An idempotency key stops a second pop, but does not return the elements.
-        return True
+        )
+
+    def _execute_pops(
+        self, operations: Sequence[Operation], timeout_ms: int, term: int, may_batch: bool
+    ) -> MaybeDeferred[list[Result]]:
+        """Executes a request whose transactions may pop. One that is sent again keeps its id."""
+        began, ids = self._clock.now_ms(), dict[int, int]()
+        for row, each in enumerate(operations):
+            if not (isinstance(each, Transaction) and each.may_pop):
+                continue
+            if each.first_sent_at is None and not self._pop_ids.has_issued(each.request_id):
+                each.request_id = ids[row] = self._pop_ids.take()
+        results = self.route(operations, timeout_ms, MAX_HOPS, term, may_batch)
+        if isinstance(results, Deferred):
+            return Deferred(self._with_lost_results(_Pops(operations, results, began, ids), results))
+        self._release_ids(ids, results)
+        return results
+
+    def _release_ids(self, ids: dict[int, int], results: list[Result]) -> None:
+        for row, request_id in ids.items():
+            if not isinstance(results[row], CacheServiceError):
+                self._pop_ids.release(request_id)
 
     def _queue_pop(self, pop: WriteCollection, timeout_ms: int) -> MaybeDeferred[list[Result]]:
         primary = self._ownership.primary_of(pop.key)
@@ -221,16 +242,18 @@ class Coordinator:
         return self.spawn(self._pop_queues.in_turn(primary, budget, partial(self._begin_pop, primary, pop)))
 
     def _begin_pop(self, primary: str, pop: WriteCollection, timeout_ms: int) -> MaybeDeferred[list[Result]]:
-        began = self._clock.now_ms()
+        began, pop.request_id = self._clock.now_ms(), self._pop_ids.take()
+        ids = {0: pop.request_id}
         try:
             results = self.route([pop], timeout_ms)
         except Exception:
             self._pop_queues.leave(primary, None)
             raise
         if not isinstance(results, Deferred):
+            self._release_ids(ids, results)
             self._pop_queues.leave(primary, _popped_bytes(pop, results[0]))
             return results
-        done = self._with_lost_results([pop], results, began)
+        done = self._with_lost_results(_Pops([pop], results, began, ids), results)
         done.when_done(partial(self._end_pop, primary, pop))
         return Deferred(done)
 
@@ -241,10 +264,7 @@ class Coordinator:
             size = None
         self._pop_queues.leave(primary, size)
 
-    def _with_lost_results(
-        self, operations: Sequence[Operation], results: Deferred[list[Result]], began: int
-    ) -> EagerFuture[list[Result]]:
-        pops = _Pops(operations, results, began)
+    def _with_lost_results(self, pops: _Pops, results: Deferred[list[Result]]) -> EagerFuture[list[Result]]:
         results.work.when_done(partial(self._on_popped, pops))
         return pops.done
 
@@ -252,6 +272,7 @@ class Coordinator:
         results = pops.take_results()
         if results is None:
             return
+        self._release_ids(pops.ids, results)
         rows = pops.in_doubt(results)
         if rows:
             pops.await_fetch(self.spawn(self._lost_results.fetch(pops.operations, results, rows, pops.began)))

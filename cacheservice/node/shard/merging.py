@@ -317,7 +317,9 @@ def state_of(shard: Shard, key: str) -> Change:
 def full_state_of(shard: Shard, key: str) -> Change:
     """Returns a key's entry or absence and its completion records, for a node that missed writes."""
     change = state_of(shard, key)
-    change.completions = shard.completions.copy(key, shard.clock.now_ms())
+    # The records may have the only copies of popped elements, so they get half of what the entry leaves.
+    room = (shard.max_response_bytes - min(change.size, shard.max_value_bytes)) // 2
+    change.completions = shard.completions.copy(key, shard.clock.now_ms(), room)
     return change
 
 
