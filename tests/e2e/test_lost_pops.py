@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from typing import Any
 
 import grpc
 import pytest
 import redis
 
-from cacheservice.client import SyncClient
-from cacheservice.errors import CacheServiceError
+from cacheservice.client import Client, SyncClient
+from cacheservice.client.collections.lost_pops import push_once
+from cacheservice.errors import REQUEST_ID_KEY, CacheServiceError, NotReady, OutcomeUnknown
 from cacheservice.testing import ProcessCluster, wait_until
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1.explain_pb2 import ExplainRequest
@@ -72,3 +75,33 @@ def test_no_job_is_lost_when_the_workers_node_pauses(paused: str) -> None:
                 worker.result()
         wait_until(lambda: len(taken) + cache.list("jobs").size() >= JOBS, "all late pops are undone")
         assert sorted(map(int, taken + cache.list("jobs").range())) == list(range(JOBS))
+
+
+def test_a_late_push_back_is_executed_once_whatever_its_first_attempt_did() -> None:
+    async def push(cache: Client, first: str) -> None:
+        faults = [first]
+
+        async def send(request: Any) -> Any:
+            fault = faults.pop() if faults else ""
+            if fault == "refused":
+                raise NotReady("the node was paused")
+            if fault == "executed":
+                request.options.attempt.request_id = 7
+                await cache._pops._write(request)
+            if fault:
+                error = OutcomeUnknown("no response")
+                error.metadata[REQUEST_ID_KEY] = "7"
+                raise error
+            return await cache._pops._write(request)
+
+        await push_once(send, pb.ListPushRequest(key=first, elements=[b"job"]))
+
+    async def play(addresses: list[str]) -> None:
+        async with Client(addresses, timeout=30) as cache:
+            for first in ["refused", "executed", "lost"]:
+                assert await cache.list(first).size() == 0
+                await push(cache, first)
+                assert await cache.list(first).range() == [b"job"]
+
+    with ProcessCluster(1) as cluster:
+        asyncio.run(play(cluster.addresses))

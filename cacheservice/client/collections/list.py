@@ -24,7 +24,7 @@ from cacheservice.client.collections.collection import (
     checked_count,
     state_of,
 )
-from cacheservice.client.collections.lost_pops import fetch_response
+from cacheservice.client.collections.lost_pops import fetch_response, push_once
 from cacheservice.client.host import Pop
 from cacheservice.client.values.arguments import (
     Duration,
@@ -291,7 +291,7 @@ class Pops:
         finally:
             if pop.response is None:
                 fetching.add_done_callback(
-                    lambda _: fetching.cancelled() or spawn(self.push_back(pop, fetching))
+                    lambda _: fetching.cancelled() or spawn(self.push_back(pop, fetching, is_late=True))
                 )
 
     async def wait_for_returns(self, key: str, seconds: float | None = None) -> None:
@@ -313,12 +313,12 @@ class Pops:
         for pop, popping in sorted(self._undone.pop(key, ()), key=lambda each: -each[0].sequence):
             await self.push_back(pop, popping)
 
-    async def push_back(self, pop: Pop, popping: Future[Any]) -> None:
-        """Reverses a pop whose response has arrived."""
+    async def push_back(self, pop: Pop, popping: Future[Any], *, is_late: bool = False) -> None:
+        """Reverses a pop whose response has arrived. No call waits for a late one, so it is retried."""
         key = pop.request.key
         try:
             if not popping.cancelled() and (push := _reversal(pop, popping.result())).elements:
-                await self._write(push)
+                await (push_once(self._write, push) if is_late else self._write(push))
         except CacheServiceError as error:
             _log.error("elements of %s may be lost: a pop could not be undone: %s", format_key(key), error)
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from copy import deepcopy
 from time import monotonic
 from typing import Any
 
 from cacheservice.client.cluster.nodes import is_inconclusive
 from cacheservice.driver.v1 import driver_pb2
-from cacheservice.errors import RECORDS_KEY, CacheServiceError
+from cacheservice.errors import RECORDS_KEY, REQUEST_ID_KEY, CacheServiceError, OutcomeUnknown
 from cacheservice.limits import FETCH_SECONDS, FETCH_WINDOW_SECONDS, KEPT_RESULT_SECONDS
 from cacheservice.v1 import collections_pb2 as pb
 
@@ -18,7 +19,7 @@ PAUSE_SECONDS = 0.2
 
 async def fetch_response(
     send: Callable[[Any], Awaitable[Any]],
-    pop: driver_pb2.ListPopRequest,
+    pop: driver_pb2.ListPopRequest | pb.ListPushRequest,
     request_id: int,
     began: float,
     until: float,
@@ -27,8 +28,7 @@ async def fetch_response(
 
     Raises CacheServiceError if no node can tell within FETCH_SECONDS, or while the caller waits `until`.
     """
-    request = driver_pb2.ListPopRequest()
-    request.CopyFrom(pop)
+    request = deepcopy(pop)
     request.options.attempt.request_id = request_id
     request.options.attempt.retry_window_seconds = 2 * FETCH_WINDOW_SECONDS
     give_up_at = max(monotonic() + FETCH_SECONDS, min(until, began + KEPT_RESULT_SECONDS))
@@ -42,4 +42,27 @@ async def fetch_response(
                 return driver_pb2.ListPopResponse(state=state)
             if not is_inconclusive(error) or monotonic() > give_up_at:
                 raise
+        await asyncio.sleep(PAUSE_SECONDS)
+
+
+async def push_once(send: Callable[[Any], Awaitable[Any]], push: pb.ListPushRequest) -> None:
+    """Repeats a push for FETCH_SECONDS, while it is known not to be executed. Raises CacheServiceError."""
+    give_up_at = monotonic() + FETCH_SECONDS
+    while True:
+        began = monotonic()
+        try:
+            await send(deepcopy(push))
+        except CacheServiceError as error:
+            if isinstance(error, OutcomeUnknown):
+                if not (request_id := int(error.metadata.get(REQUEST_ID_KEY, 0))):
+                    raise
+                response = await fetch_response(send, push, request_id, began, 0)
+                if not isinstance(response, driver_pb2.ListPopResponse):
+                    return
+            elif not is_inconclusive(error):
+                raise
+            if monotonic() > give_up_at:
+                raise
+        else:
+            return
         await asyncio.sleep(PAUSE_SECONDS)
