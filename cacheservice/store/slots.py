@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 PAGE_SHIFT: Final = 3
 PAGE_SLOTS: Final = 1 << PAGE_SHIFT
 """Number of slots whose entries share one object."""
-FIRST_SLOT: Final = PAGE_SLOTS
+FIRST_SLOT: Final = 2 * PAGE_SLOTS
 """Lowest slot of an entry. Lower numbers are reserved for queue heads; 0 also means "not found"."""
 MAX_SLOTS: Final = 16_000
 """Upper bound of slot numbers. Twice this number fits into an i16."""

@@ -15,11 +15,13 @@ from cacheservice.keys import is_in_database_0
 from cacheservice.store.entry import is_lock, is_rate_limit, never_dies
 
 CACHED: Final = 0
-RATE_LIMITS: Final = 1
-PERMANENT: Final = 2
-"""Entries without a time to live where Redis's clients keep such things as jobs; see `tier_for`."""
-LOCKS: Final = 3
-PROTECTED_TIERS: Final = [RATE_LIMITS, PERMANENT, LOCKS]
+SPREAD_PERMANENT: Final = 1
+"""Entries without a time to live in spread Redis databases. They may be jobs, but also a whole cache."""
+RATE_LIMITS: Final = 2
+PERMANENT: Final = 3
+"""Entries without a time to live in colocated namespaces, where Redis's clients keep such things as jobs."""
+LOCKS: Final = 4
+PROTECTED_TIERS: Final = [SPREAD_PERMANENT, RATE_LIMITS, PERMANENT, LOCKS]
 """In the order in which they give way to each other."""
 
 PROTECTED_PART: Final = 2
@@ -54,7 +56,10 @@ class TierBytes:
         left = limit // PROTECTED_PART - min(self._bytes[LOCKS], limit // LOCK_PART)
         if tier == PERMANENT:
             return left
-        return max(0, min(limit // RATE_LIMIT_PART, left - self._bytes[PERMANENT]))
+        left -= self._bytes[PERMANENT]
+        if tier == RATE_LIMITS:
+            return max(0, min(left, limit // RATE_LIMIT_PART))
+        return max(0, left - min(self._bytes[RATE_LIMITS], limit // RATE_LIMIT_PART))
 
     def room(self, tier: int, limit: int) -> int:
         """Returns the bytes that are left of a protected tier's share; negative if it takes more."""
@@ -64,10 +69,14 @@ class TierBytes:
 def tier_for(key: str, packed: bytes, is_colocated: Callable[[str], bool] | None) -> int:
     """Returns the tier that an entry belongs in.
 
-    Database 0 also has the keys of all other clients, so only its colocated keys can be PERMANENT.
+    Database 0 also has the keys of all other clients, so a spread key there is not protected for lacking a
+    time to live.
     """
     if is_lock(packed):
         return LOCKS
-    if never_dies(packed) and (not is_in_database_0(key) or (is_colocated is not None and is_colocated(key))):
-        return PERMANENT
+    if never_dies(packed):
+        if is_colocated is not None and is_colocated(key):
+            return PERMANENT
+        if not is_in_database_0(key):
+            return SPREAD_PERMANENT
     return RATE_LIMITS if is_rate_limit(packed) else CACHED

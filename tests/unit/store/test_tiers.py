@@ -15,7 +15,15 @@ from cacheservice.store import POLICIES, Entry, Store, pack
 from cacheservice.store import store as store_module
 from cacheservice.store.account import MemoryAccount
 from cacheservice.store.meter import Meter
-from cacheservice.store.tiers import CACHED, LOCKS, PERMANENT, PROTECTED_TIERS, RATE_LIMITS, tier_for
+from cacheservice.store.tiers import (
+    CACHED,
+    LOCKS,
+    PERMANENT,
+    PROTECTED_TIERS,
+    RATE_LIMITS,
+    SPREAD_PERMANENT,
+    tier_for,
+)
 from tests.unit.store.books import check_books, maintain
 
 SIZE = 100_000
@@ -38,6 +46,13 @@ LIMIT = pack(Entry(bucket(), 1, 0, LATER))
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "MAX_ENTRIES", 128)
+
+
+def new_store(size: int, policy: str = "lru") -> Store:
+    """Database 1 is colocated, and the others are spread."""
+    store = Store(size, policy)
+    store.is_colocated = lambda key: key.startswith("@db1:")
+    return store
 
 
 def fill(store: Store, prefix: str, packed: bytes, size: float) -> list[str]:
@@ -63,7 +78,7 @@ def fill_each_tier(store: Store, size: float) -> set[str]:
         ("a", JOB, CACHED),
         ("colocated:a", JOB, PERMANENT),
         ("colocated:a", PAGE, CACHED),
-        ("@db1:a", JOB, PERMANENT),
+        ("@db1:a", JOB, SPREAD_PERMANENT),
         ("@db1:a", PAGE, CACHED),
     ],
     ids=range(9),
@@ -74,7 +89,7 @@ def test_the_tier_follows_from_key_and_entry(key: str, packed: bytes, tier: int)
 
 @each_policy
 def test_pages_evict_no_protected_entry_even_if_they_are_read(policy: str) -> None:
-    store = Store(SIZE, policy)
+    store = new_store(SIZE, policy)
     protected = fill_each_tier(store, SIZE / 10)
     for number in range(300):
         store.set(f"page{number}", PAGE)
@@ -87,9 +102,31 @@ def test_pages_evict_no_protected_entry_even_if_they_are_read(policy: str) -> No
 
 
 @each_policy
+def test_a_spread_cache_without_times_to_live_evicts_no_protected_entry(policy: str) -> None:
+    store = new_store(SIZE, policy)
+    protected = fill_each_tier(store, SIZE / 10)
+    fill(store, "@db2:page", JOB, 2 * SIZE)
+    assert all(store.tier_of(key) != CACHED for key in protected)
+    check_books(store)
+
+
+@each_policy
+def test_jobs_in_a_spread_database_keep_what_the_other_tiers_leave(policy: str) -> None:
+    store = new_store(SIZE, policy)
+    jobs = fill(store, "@db2:job", JOB, SIZE * 0.3)
+    fill(store, "page", PAGE, 2 * SIZE)
+    assert set(jobs) <= set(store)
+    protected = fill_each_tier(store, SIZE / 10)
+    fill(store, "later", PAGE, 4 * SIZE)
+    assert protected <= set(store)
+    assert SIZE // 2 - 2 * len(JOB) < sum(map(store.tiers.of, PROTECTED_TIERS)) <= SIZE // 2
+    check_books(store)
+
+
+@each_policy
 @pytest.mark.parametrize("packed", [LIMIT, LOCK], ids=["rate limits", "locks"])
 def test_a_flood_takes_neither_the_jobs_nor_the_pages_in_use(policy: str, packed: bytes) -> None:
-    store = Store(SIZE, policy)
+    store = new_store(SIZE, policy)
     jobs, pages = fill(store, "@db1:job", JOB, SIZE / 3), fill(store, "page", PAGE, SIZE / 5)
     for step in range(30):
         fill(store, f"flood{step}:", packed, SIZE / 20)
@@ -102,7 +139,7 @@ def test_a_flood_takes_neither_the_jobs_nor_the_pages_in_use(policy: str, packed
 
 @each_policy
 def test_entries_without_a_time_to_live_displace_rate_limits_but_no_locks(policy: str) -> None:
-    store = Store(SIZE, policy)
+    store = new_store(SIZE, policy)
     locks, limits = fill(store, "lock", LOCK, SIZE / 10), fill(store, "limit", LIMIT, SIZE / 10)
     fill(store, "@db1:job", JOB, 2 * SIZE)
     assert set(locks) <= set(store)
@@ -111,7 +148,7 @@ def test_entries_without_a_time_to_live_displace_rate_limits_but_no_locks(policy
 
 @each_policy
 def test_pages_take_what_a_tier_has_beyond_its_share_and_no_more(policy: str) -> None:
-    store = Store(SIZE, policy)
+    store = new_store(SIZE, policy)
     fill(store, "@db1:job", JOB, SIZE * 0.8)
     fill(store, "page", PAGE, 4 * SIZE)
     assert SIZE // 2 - 2 * len(JOB) < store.tiers.of(PERMANENT) <= SIZE // 2
@@ -125,19 +162,19 @@ def test_a_cache_without_times_to_live_has_the_hit_ratio_of_its_policy(
     monkeypatch.undo()
 
     def hit_ratio(prefix: str) -> float:
-        store, random = Store(SIZE, policy), Random(1)
+        store, random = new_store(SIZE, policy), Random(1)
         for _ in range(20_000):
             key = f"{prefix}{int(10_000 ** random.random())}"
             if store.get(key, 0) is None:
                 store.set(key, JOB)
         return store.stats.hits / store.stats.reads
 
-    assert hit_ratio("@db1:") == pytest.approx(hit_ratio("page:"), abs=0.005)
+    assert [hit_ratio("@db1:"), hit_ratio("@db2:")] == pytest.approx([hit_ratio("page:")] * 2, abs=0.005)
 
 
 @pytest.mark.parametrize("packed", [JOB, LOCK, LIMIT], ids=["jobs", "locks", "rate limits"])
 def test_nothing_is_evicted_while_memory_is_free(packed: bytes) -> None:
-    store = Store(SIZE)
+    store = new_store(SIZE)
     keys = fill(store, "@db1:", packed, SIZE)
     maintain(store, 0)
     assert set(store) == set(keys)
@@ -145,7 +182,7 @@ def test_nothing_is_evicted_while_memory_is_free(packed: bytes) -> None:
 
 @each_policy
 def test_demoted_entries_are_protected_again_once_there_is_room(policy: str) -> None:
-    store = Store(SIZE, policy)
+    store = new_store(SIZE, policy)
     jobs = fill(store, "@db1:job", JOB, SIZE * 0.8)
     maintain(store, 0)
     assert all(store.tier_of(key) == CACHED for key in jobs)
@@ -155,7 +192,7 @@ def test_demoted_entries_are_protected_again_once_there_is_room(policy: str) -> 
 
 
 def test_a_value_that_needs_the_memory_of_protected_entries_takes_rate_limits_first() -> None:
-    store = Store(SIZE)
+    store = new_store(SIZE)
     jobs, _ = fill(store, "@db1:job", JOB, SIZE / 10), fill(store, "limit", LIMIT, SIZE / 4)
     store.set("large", pack(Entry(bytes(SIZE * 8 // 10), 1, 0, LATER)))
     assert {*jobs, "large"} <= set(store)
@@ -163,7 +200,7 @@ def test_a_value_that_needs_the_memory_of_protected_entries_takes_rate_limits_fi
 
 
 def test_lent_memory_is_taken_back_from_pages() -> None:
-    shared, own = Store(SIZE), Store(SIZE)
+    shared, own = new_store(SIZE), new_store(SIZE)
     own.evicts = False
     account = MemoryAccount([shared, own], shared)
     account.withhold(-SIZE)
@@ -187,7 +224,7 @@ def with_quota(store: Store) -> tuple[Quotas, QuotaUsage]:
 @each_policy
 @pytest.mark.parametrize("in_background", [True, False])
 def test_a_quota_evicts_pages_first(policy: str, in_background: bool) -> None:
-    store = Store(100 * SIZE, policy)
+    store = new_store(100 * SIZE, policy)
     quotas, usage = with_quota(store)
     [ledger], protected = usage.ledgers, []
     for number in range(400):
@@ -205,7 +242,7 @@ def test_a_quota_evicts_pages_first(policy: str, in_background: bool) -> None:
 
 
 def test_a_flood_of_rate_limits_takes_neither_the_jobs_nor_the_pages_of_a_quota() -> None:
-    store = Store(100 * SIZE)
+    store = new_store(100 * SIZE)
     quotas, _ = with_quota(store)
     jobs, pages = fill(store, "@db1:job", JOB, SIZE / 3), fill(store, "page", PAGE, SIZE / 5)
     for step in range(30):
@@ -217,7 +254,7 @@ def test_a_flood_of_rate_limits_takes_neither_the_jobs_nor_the_pages_of_a_quota(
 
 
 def test_a_queue_in_use_that_exceeds_its_share_of_a_quota_outlasts_cold_pages() -> None:
-    store = Store(100 * SIZE)
+    store = new_store(100 * SIZE)
     quotas, _ = with_quota(store)
     for step in range(30):
         store.set("@db1:queue", pack(Entry(bytes(SIZE * 6 // 10), 1, 0)))
@@ -230,10 +267,10 @@ def test_a_queue_in_use_that_exceeds_its_share_of_a_quota_outlasts_cold_pages() 
 @pytest.mark.slow
 @each_policy
 def test_the_books_and_the_shares_hold_whatever_is_written(policy: str) -> None:
-    random, store, meter = Random(policy), Store(SIZE, policy), Meter(lambda _key: True)
+    random, store, meter = Random(policy), new_store(SIZE, policy), Meter(lambda _key: True)
     list(store.attach(meter))
     for step in range(6_000):
-        key = f"@db1:{random.randrange(1_500)}"
+        key = f"@db{random.choice([1, 2])}:{random.randrange(750)}"
         if step % 1_500 < 700:
             packed = random.choice([JOB, LOCK, LIMIT, LIMIT])
         else:
