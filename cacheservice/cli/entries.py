@@ -371,9 +371,10 @@ def flush(
 
     response = run(work())
     done, spared = Invalidated(response.removed, tuple(response.unreachable)), list(response.spared)
-    if spared and not json:
-        names = ", ".join(printable(name) or "all without settings of their own" for name in spared)
+    if not json and (names := ", ".join(printable(name) for name in spared if name)):
         print(f"spared the journaled, strict and noeviction namespaces: {names}")
+    if not json and "" in spared:
+        print("spared all keys outside the configured namespaces: the node's settings protect them")
     if over or json or done.unreachable:
         _print_removed(done, over, json, spared=spared)
     else:  # Large nodes respond before they have counted their entries.

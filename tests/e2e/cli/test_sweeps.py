@@ -145,6 +145,15 @@ def test_flush_says_what_it_has_spared(tmp_path: Path) -> None:
         assert cache.flush_all(all_namespaces=True).removed == 2
 
 
+def test_flush_says_that_it_has_spared_the_keys_without_a_configured_namespace() -> None:
+    with LocalCluster(policy="noeviction", namespaces={"page": {"policy": "lru", "share": 0.2}}) as cluster:
+        done = cli("flush", "--cluster-id", "cacheservice", "--target", cluster.addresses[0])
+    assert done.stdout.splitlines() == [
+        "spared all keys outside the configured namespaces: the node's settings protect them",
+        "removed all other entries (at least 0)",
+    ]
+
+
 def test_flush_fails_if_it_would_spare_everything() -> None:
     flush = ("flush", "--cluster-id", "cacheservice", "--over", "1s")
     with LocalCluster(policy="noeviction") as cluster, SyncClient(cluster.addresses, timeout=30) as cache:
