@@ -116,7 +116,7 @@ _PASSES = (
 
 
 @dataclass(slots=True)
-class _Stage:
+class _HandoffStage:
     """Some partitions of the store, and how far the present handoff is with them."""
 
     store: PartitionedStore
@@ -337,7 +337,7 @@ class Handoff:
         self._check(current.term)
         self._survivors.sifted = current.handoff
 
-    async def _advance(self, current: Configuration, stage: _Stage) -> bool:
+    async def _advance(self, current: Configuration, stage: _HandoffStage) -> bool:
         """Verifies, selects and sends the stage's entries. Returns False if some are postponed."""
         term = current.term
         if not stage.is_verified:
@@ -363,7 +363,7 @@ class Handoff:
             stage.passes_done += 1
         return True
 
-    async def _select(self, term: int, stage: _Stage) -> None:
+    async def _select(self, term: int, stage: _HandoffStage) -> None:
         """Marks the entries that have a receiver, and verifies strays unless `_purge` has done so."""
         store = stage.store
         if not stage.position:
@@ -387,17 +387,17 @@ class Handoff:
             size = sum([part.bytes for part in store.parts.values()])
             self.meter.sending_begins(size // count, count / (count + later))
 
-    def _new_stages(self, current: Configuration) -> tuple[_Stage, _Stage]:
+    def _new_stages(self, current: Configuration) -> tuple[_HandoffStage, _HandoffStage]:
         """Returns the stage of the partitions that never evict, and that of the others."""
         return self._stage(current, lambda part: not part.evicts), self._stage(
             current, lambda part: part.evicts
         )
 
-    def _stage(self, current: Configuration, has: Callable[[Store], bool]) -> _Stage:
+    def _stage(self, current: Configuration, has: Callable[[Store], bool]) -> _HandoffStage:
         parts = {name: part for name, part in self._shard.store.parts.items() if has(part)}
         retaining = self._retaining.parts.values()
         moved = {name: part for name, part in parts.items() if part in retaining or not current.is_partial}
-        return _Stage(PartitionedStore(self._no_store, moved), PartitionedStore(self._no_store, parts))
+        return _HandoffStage(PartitionedStore(self._no_store, moved), PartitionedStore(self._no_store, parts))
 
     def _moving(self, keys: list[str]) -> list[str]:
         """Returns the keys whose entries the present handoff moves."""
@@ -418,7 +418,7 @@ class Handoff:
     def _steps(self, items: Iterable[T]) -> Steps[T]:
         return Steps(self._scheduler, "handoff", items)
 
-    async def _purge(self, term: int, stage: _Stage, *, verifies: bool) -> None:
+    async def _purge(self, term: int, stage: _HandoffStage, *, verifies: bool) -> None:
         """Drops the entries of keys that this node does not hold; with `verifies`, outdated entries too."""
         current, missed = self._ownership.configuration, self._missed.keys
         is_partial = current.is_partial and self._purged == current.full_handoff and not missed.has_gap
@@ -492,7 +492,7 @@ class Handoff:
         async for part in self._steps(chunks(keys, MAX_BATCH_KEYS)):
             mark_keys(self._shard, part, mark)
 
-    async def _send_marked(self, term: int, stage: _Stage, pass_: _Pass) -> bool:
+    async def _send_marked(self, term: int, stage: _HandoffStage, pass_: _Pass) -> bool:
         """Does one pass, in rounds. Returns False if keys are postponed. The next call continues it."""
         marked = stage.store.take_marked(pass_.mark, pass_.share)
         keys: list[str] | None = []
@@ -569,7 +569,7 @@ class Handoff:
                 round_.add([key for key in keys if ownership.holders(key).is_merging])
             await self._settle_refusals(term, await self._send(term, round_, if_room=True, are_used=False))
 
-    async def _send_completions(self, term: int, stage: _Stage) -> None:
+    async def _send_completions(self, term: int, stage: _HandoffStage) -> None:
         """Sends completion records to the new owners, also for keys that have no entry."""
         for keys in chunks(list(self._shard.completions.histories), MAX_BATCH_KEYS):
             by_node: dict[str, list[str]] = {}
