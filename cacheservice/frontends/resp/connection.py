@@ -23,7 +23,7 @@ from cacheservice.frontends.resp.batches import (
     Window,
 )
 from cacheservice.frontends.resp.clients import LARGE_BYTES, Client, Clients
-from cacheservice.frontends.resp.errors import LOADING, NO_AUTH, error_reply, outcome_of
+from cacheservice.frontends.resp.errors import LOADING, NO_AUTH, Withheld, error_reply, outcome_of
 from cacheservice.frontends.resp.execution import run_slices
 from cacheservice.frontends.resp.long_commands import finish_window, run_to_end
 from cacheservice.frontends.resp.many_keys import SLICED, Tally
@@ -39,7 +39,7 @@ from cacheservice.frontends.resp.oversized import (
     replaced_names,
 )
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
-from cacheservice.frontends.resp.requests import WRITE, Request, request_of
+from cacheservice.frontends.resp.requests import SET, WRITE, Request, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
@@ -60,6 +60,9 @@ UNAUTHENTICATED_BYTES: Final = 16 * 1024
 _BEFORE_AUTH: Final = (b"auth", b"hello", b"quit", b"reset")
 _MULTI: Final = (b"multi", b"exec", b"discard", b"unwatch")
 _BEFORE_JOIN: Final = (*_BEFORE_AUTH, *_MULTI, b"client", b"command", b"config", b"info", b"select")
+_WRITE_NOTHING: Final = frozenset((*_BEFORE_JOIN, b"ping", b"watch")) - {b"exec"}
+_UNDIVIDED_BYTES: Final = 4 * 1024
+"""Size up to which clients send a pipeline in one piece. redis-py divides it at 6,000 bytes."""
 _HTTP: Final = (b"post", b"host:")
 """Words that begin lines of an HTTP request. A web page could otherwise send commands in a request's body."""
 
@@ -191,6 +194,10 @@ class Connection(Client):
         """Whether a large read has paused reading until `_on_turn`. uvloop would read 8 MB in a row."""
         self._needs_input = True
         self._has_input_ended = False
+        self._has_written = False
+        """Whether a command of the client's present pipeline may have had an effect."""
+        self._burst_bytes = 0
+        """Bytes that have arrived since all commands were last answered."""
 
     def log_in(self, authorization: str) -> bool:
         """Identifies the client by "Bearer TOKEN", or by its certificate for "". Returns False if unknown.
@@ -313,6 +320,11 @@ class Connection(Client):
 
     def data_received(self, data: bytes) -> None:
         if not self._has_input_ended:
+            if self._needs_input and not self._parser.held_bytes():
+                if self._burst_bytes + len(data) <= _UNDIVIDED_BYTES or self.idle_seconds > 1:
+                    self._has_written = False
+                self._burst_bytes = 0
+            self._burst_bytes += len(data)
             self._parser.feed(data)
             if len(data) > LARGE_BYTES:
                 self._has_read_much = True
@@ -500,10 +512,15 @@ class Connection(Client):
         outdated: list[bytes] | None = None
         try:
             for row, reply in enumerate(replies):
+                request = requests[row]
+                if (request.kind == SET or request.kind == WRITE) and not request.is_withheld:
+                    self._has_written = True
                 if reply[0] == ord("-"):
-                    self.count_refusal([requests[row].name], Encoded(reply))
-                    if requests[row].kind == WRITE and lacked_room(Encoded(reply)):
-                        outdated = (outdated or []) + replaced_names(requests[row].args)
+                    self.count_refusal([request.name], Encoded(reply))
+                    if request.kind == WRITE and lacked_room(Encoded(reply)):
+                        outdated = (outdated or []) + replaced_names(request.args)
+                    if request.is_withheld and row == len(requests) - 1:
+                        replies[row] = self._as_loading(reply)
             if outdated:
                 self._reply(discard_before(self, outdated, partial(finish_window, self, requests, replies)))
             elif any_unfinished(replies):
@@ -516,6 +533,16 @@ class Connection(Client):
         except Exception:  # The other connections of the batch must still get their replies.
             internal_error()
             self.abort()
+
+    def _as_loading(self, withheld: bytes) -> bytes:
+        """Turns a withheld command's ERR into LOADING, unless resending its pipeline could repeat a write.
+
+        So it must be the last command. The refusal has taken long enough for any others to arrive.
+        """
+        self._next = self._next or self._parse(False)
+        if self._has_written or self._next is not None or self._parser.held_bytes():
+            return withheld
+        return b"-LOADING" + withheld.removeprefix(b"-ERR")
 
     def _run_alone(self, args: list[bytes]) -> None:
         name = args[0].lower()
@@ -584,7 +611,12 @@ class Connection(Client):
             args, self._alone = self._alone, None
             if args is not None and self.account is not None and isinstance(reply, (Error, Encoded)):
                 self.count_refusal(args, reply)
-            self._replies.append(encode(reply, self.version))
+            encoded = encode(reply, self.version)
+            if isinstance(reply, Withheld):
+                encoded = self._as_loading(encoded)
+            elif args is not None and self.intercept is None and self.last_command not in _WRITE_NOTHING:
+                self._has_written = True
+            self._replies.append(encoded)
 
     def _on_command_done(self, reply: Deferred[object], _: object) -> None:
         self.is_busy = False

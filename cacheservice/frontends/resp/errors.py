@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from cacheservice.errors import CacheServiceError, Unauthenticated
+from cacheservice.errors import WITHHELD_KEY, CacheServiceError, Unauthenticated
 from cacheservice.resp.database import error_reply as node_error_reply
 from cacheservice.resp.protocol import Error
 from cacheservice.rpc.server import internal_error
@@ -14,11 +14,19 @@ NO_AUTH: Final = "NOAUTH Authentication required."
 LOADING: Final = "LOADING this node has not joined its cluster yet"
 
 
+class Withheld(Error):
+    """No part of the command was executed, because its colocated namespace is refused as a whole."""
+
+
+def is_withheld(error: Exception) -> bool:
+    return isinstance(error, CacheServiceError) and WITHHELD_KEY in error.metadata
+
+
 def error_reply(error: Exception) -> Error:
     """Returns the reply for an error. An unexpected one is logged, and must be the one being handled.
 
     Clients resend a command after LOADING, TRYAGAIN or CLUSTERDOWN. An unavailable cluster is a plain ERR,
-    because the write may have been applied.
+    because the write may have been applied. Only `Connection` knows when LOADING is safe.
     """
     if isinstance(error, Error):
         return type(error)(error.text)  # Without the traceback, which holds the arguments.

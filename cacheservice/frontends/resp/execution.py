@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed
 from cacheservice.frontends.resp.batches import COMMANDS_PER_STEP, MAX_WINDOW_BYTES, MAX_WINDOW_KEYS
-from cacheservice.frontends.resp.errors import error_reply
+from cacheservice.frontends.resp.errors import Withheld, error_reply, is_withheld
 from cacheservice.frontends.resp.many_keys import DELETIONS, SLICED, Tally
 from cacheservice.frontends.resp.registry import find_local
 from cacheservice.frontends.resp.turns import TurnQueue
@@ -58,7 +58,10 @@ async def run_command(context: CommandContext, args: list[bytes]) -> Reply:
         if args[0].lower() not in (b"rename", b"copy") or any(map(context.gateway.is_strict, keys)):
             raise
     if args[0].lower() == b"rename":
-        return await _rename(context, args[1], args[2])
+        try:
+            return await _rename(context, args[1], args[2])
+        except Withheld as error:
+            raise Error(error.text) from None  # The key may have been copied.
     replaces = copy_replaces(args, context.database)
     dump = await _dump(context, args[1])
     return int(dump is not None and await _restore(context, args[2], dump, replaces))
@@ -231,7 +234,8 @@ async def _next_window(context: CommandContext, transactions: Iterator[Transacti
 
 def _response(outcome: list[bytes] | CacheServiceError) -> list[bytes]:
     if isinstance(outcome, CacheServiceError):
-        raise error_reply(outcome)
+        reply = error_reply(outcome)
+        raise Withheld(reply.text) if is_withheld(outcome) else reply
     return outcome
 
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from cacheservice.frontends.resp import oversized
 from cacheservice.frontends.resp.connection import Connection
+from cacheservice.frontends.resp.errors import Withheld
 from cacheservice.frontends.resp.execution import reply_to, run_commands, run_slices, versions_of
 from cacheservice.frontends.resp.long_commands import finish_array
 from cacheservice.frontends.resp.many_keys import QueuedSlices
@@ -171,7 +172,10 @@ async def _run(connection: Connection, stages: list[list[list[bytes]]], watched:
     replies: list[Reply] = []
     room, has_run_keyless = connection.gateway.max_message_bytes, False
     for stage, part in zip(stages, parts, strict=True):
-        committed = await _commit(connection, part, watched) if part else []
+        try:
+            committed = await _commit(connection, part, watched) if part else []
+        except Withheld as error:
+            raise Error(error.text) if replies else error from None  # An earlier stage has run.
         if part and not committed:
             return NULL_ARRAY
         remaining = iter(committed)

@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 
 from cacheservice.clock import Clock
 from cacheservice.errors import (
+    WITHHELD_KEY,
     AnswerTooLarge,
     CacheServiceError,
     DeadlineExceeded,
@@ -238,7 +239,12 @@ class Forwarder:
             return ownership.not_serving()
         primary = ownership.holders(key).primary
         elsewhere = ownership.first_elsewhere(primary, keys_of((operation,))) if primary else None
-        return ownership.no_primary(elsewhere or key, is_with_others=elsewhere is not None)
+        error = ownership.no_primary(elsewhere or key, is_with_others=elsewhere is not None)
+        may_have_run = isinstance(operation, Write) and operation.first_sent_at is not None
+        is_refused = not primary or ownership.is_withheld(key)
+        if is_refused and self._colocation.namespace_of(key) and not (may_have_run and is_write(operation)):
+            error.metadata[WITHHELD_KEY] = "true"
+        return error
 
     async def _attempt(
         self,

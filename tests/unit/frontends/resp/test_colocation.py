@@ -128,3 +128,28 @@ async def test_the_status_tells_which_database_has_lost_entries_without_a_time_t
     assert status.warnings[0].reason.startswith(
         "the namespace @db3: entries without a time to live were evicted"
     )
+
+
+async def test_a_refused_namespace_is_loading_only_if_its_pipeline_may_be_resent() -> None:
+    strict = {"consistency": "strict"}  # One node is too few for these.
+    namespaces = {"q": COLOCATED | strict, "spread": strict}
+    async with redis_cluster(namespaces=namespaces, default_timeout_seconds=0.1) as cluster:
+        redis = await cluster.connect()
+
+        async def codes(*commands: str) -> list[str]:
+            replies = await redis.pipeline(*commands)
+            return [each.decode() if isinstance(each, bytes) else str(each).split()[0] for each in replies]
+
+        assert await redis("INCR n") == 1
+        assert (await redis("RPUSH q:a 1")).startswith("LOADING 'q:a' is unavailable: ")
+        for command in "GET q:a", "SET q:a 1", "BRPOP q:a q:b 1", "MSET q:a 1 q:b 2":
+            assert await codes(command) == ["LOADING"]
+        assert await codes("MULTI", "INCR q:a", "EXEC") == ["OK", "QUEUED", "LOADING"]
+        assert await codes("GET x", "INCR q:a", "INCR q:a") == ["None", "ERR", "LOADING"]
+
+        assert await codes("INCR spread:a") == await codes("MSET x 1 q:a 1") == ["ERR"]
+        assert await codes("INCR n", "INCR q:a") == ["2", "ERR"]
+        assert await codes("INCR q:a", "INCR n") == ["ERR", "3"]
+        assert await codes("INCR n", "PING", "BRPOP q:a 1") == ["4", "PONG", "ERR"]
+        assert await codes("PUBLISH c m", "INCR q:a") == ["0", "ERR"]
+        assert await codes("BRPOP q:a 1", "INCR n") == ["ERR", "5"]
