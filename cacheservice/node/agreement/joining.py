@@ -33,6 +33,8 @@ class SeedCheck:
     def __init__(self) -> None:
         self.find_missing: Callable[[Collection[str], bool], Awaitable[list[str]]] = _no_seeds
         """Returns the seeds that are not among the given nodes. The flag includes those with closed ports."""
+        self.find_addresses: Callable[[], Mapping[str, str]] = dict
+        """Returns the address of each known node."""
         self.initial_pods: tuple[str, ...] = ()
         """The nodes that a starting cluster waits for even if the seeds omit them."""
         self.silent: list[str] = []
@@ -42,6 +44,11 @@ class SeedCheck:
 
     def joined_majority(self) -> None:
         self.silent, self.are_met, self.has_had_majority = [], True, True
+
+    def addresses(self, own: Status, node_ids: Collection[str]) -> Mapping[str, str]:
+        """Returns `Survey.addresses`; none while a silent seed may be standing in for a missing pod."""
+        is_moot = self.has_had_majority or missing_pods(self.initial_pods, node_ids, own)
+        return {} if is_moot else self.find_addresses()
 
     async def check(self, own: Status, node_ids: Collection[str], known: Configuration) -> None:
         """Updates `silent` with the seeds that are not among `node_ids`."""

@@ -162,6 +162,7 @@ class Proposer:
             self._absences.has_waited_enough(),
             lacks_seeds=not self._seeds.are_met,
             silent_seeds=frozenset(self._seeds.silent),
+            addresses=self._seeds.addresses(self._agreement.status(), statuses),
             min_members=self._ownership.min_members,
             lost_holders=self._absences.lost_holders(),
             expired_delay=self._ownership.configuration.delayed_since

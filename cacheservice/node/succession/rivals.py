@@ -17,10 +17,12 @@ def next_rivals(
     next_: Configuration,
     accounted_for: Collection[str],
     silent_seeds: frozenset[str] | None,
+    addresses: frozenset[str],
 ) -> frozenset[str]:
     """Returns `Configuration.rivals` for `next_`. `silent_seeds` is None if the proposer has met all seeds.
 
     The nodes that are `accounted_for` take part, have stopped, or are being forgotten.
+    A seed at one of the members' `addresses` has joined since it was silent.
     """
     placed = next_.volatile
     if not placed.is_minority:
@@ -30,10 +32,11 @@ def next_rivals(
         # A node that has stopped stays accounted for: if it starts behind a partition, it has rivals itself.
         voters &= last.rivals | last.members
         earlier = last.rivals.difference(node_id for each in last.volatile.voters for node_id, _ in each)
-        seeds = (earlier & seeds) or earlier  # The proposer may know them by other names.
+        if not (earlier and earlier <= addresses):
+            seeds = (earlier & seeds - addresses) or earlier  # The proposer may know them by other names.
     # Once a cluster has had a majority, its voters say who is missing.
     lacks_seeds = silent_seeds is not None and not placed.majority_term
-    return frozenset(voters).union(seeds if lacks_seeds else ()).difference(accounted_for)
+    return frozenset(voters).union(seeds if lacks_seeds else ()).difference(accounted_for, addresses)
 
 
 def next_silent_holders(

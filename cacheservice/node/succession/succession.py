@@ -39,7 +39,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property
 
@@ -114,6 +114,8 @@ class Survey:
     """The `RebalancingDelay.since` of a delay whose time is up, or one of whose absent nodes has crashed."""
     silent_seeds: frozenset[str] = frozenset()
     """With `lacks_seeds`, their names or addresses, as far as the proposer has checked."""
+    addresses: Mapping[str, str] = field(default_factory=dict)
+    """The addresses of nodes, by which `silent_seeds` may still name them."""
     lost_holders: frozenset[str] = frozenset()
     """The nodes that `noeviction` keys wait for, if their time is up or their entries have ended."""
 
@@ -303,9 +305,10 @@ def successor(survey: Survey, participants: frozenset[str], term: int) -> Config
     if next_ is None:
         return None
     last, seeds = survey.latest(), survey.silent_seeds if survey.lacks_seeds else None
+    addresses = frozenset(survey.addresses[each] for each in participants if each in survey.addresses)
     next_ = replace(
         next_,
-        rivals=next_rivals(last, next_, participants | survey.stopped | survey.forgotten, seeds),
+        rivals=next_rivals(last, next_, participants | survey.stopped | survey.forgotten, seeds, addresses),
         silent_holders=next_silent_holders(last, next_, survey.stopped),
     )
     return noeviction.with_awaited(last, next_, survey.statuses, survey.forgotten | survey.lost_holders)
