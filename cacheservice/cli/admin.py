@@ -317,10 +317,13 @@ def forget(
                     failures.append(error)
         raise from_call(*failures[0].status)
 
-    awaited = list(run(work()).awaited)
+    response = run(work())
+    awaited, forgotten = list(response.awaited), list(response.forgotten)
     if json:
-        print_json({"awaited": awaited})
+        print_json({"awaited": awaited, "forgotten": forgotten})
     else:
+        if forgotten:
+            print(f"gave up {', '.join(forgotten)}: any entries and writes that no other node has are lost")
         print(
             f"some keys are still unavailable, waiting for {', '.join(awaited)}"
             if awaited

@@ -216,7 +216,7 @@ class AdminServicer:
                         "`cacheservice forget` was run: no longer waiting for the data of %s",
                         ", ".join(forgotten),
                     )
-                return pb.ForgetResponse(awaited=awaited)
+                return pb.ForgetResponse(awaited=awaited, forgotten=forgotten)
             await node.agreement.changed(HEARTBEAT_MS)
         raise NotReady("the nodes could not agree on a new configuration; try again")
 
