@@ -5,7 +5,9 @@ The reasons and actions are the nodes' own; see node/cluster/availability.py.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
@@ -18,6 +20,7 @@ PARTITION: Final = "the-network-is-partitioned"
 NO_REMEDY: Final = "keep this program on Redis"
 """The action for a refusal that no setting mends. Such warnings come last."""
 
+_SECONDS: Final = re.compile(r"(?<=in )\d+ s\b")
 _WORDS: Final = {pb.SERVED_ALL: "served", pb.SERVED_PARTLY: "served in part", pb.SERVED_NONE: "not served"}
 
 
@@ -97,7 +100,7 @@ def headline(kinds: Sequence[str], served: pb.Served.ValueType) -> str:
 
 def merge_statuses(statuses: Collection[pb.StatusResponse]) -> ClusterStatus:
     """A kind of key is served if all nodes serve it, apart from starting ones, which get no clients."""
-    ordered = sorted(statuses, key=lambda status: status.node_id)
+    ordered = sorted(map(deepcopy, statuses), key=lambda status: status.node_id)
     running = [status for status in ordered if not status.is_starting]
     by_kind: dict[str, dict[str, pb.KeyStatus]] = {}
     for status in running or ordered:
@@ -109,6 +112,7 @@ def merge_statuses(statuses: Collection[pb.StatusResponse]) -> ClusterStatus:
         for each in running
         for name in (each.node_id, each.addresses.get(each.node_id, ""))
     }
+    _align_countdowns(ordered)
     alike: dict[tuple[pb.Served.ValueType, tuple[Finding, ...]], list[str]] = {}
     for kind, by_node in by_kind.items():
         alike.setdefault(_verdict(by_node, names), []).append(kind)
@@ -124,6 +128,14 @@ def merge_statuses(statuses: Collection[pb.StatusResponse]) -> ClusterStatus:
         sum(status.under_replicated_entries for status in running),
         max(handoffs, key=lambda each: (each.id, each.done), default=None),  # The most recent news.
     )
+
+
+def _align_countdowns(statuses: Iterable[pb.StatusResponse]) -> None:
+    """Makes actions equal that differ only in their seconds, which each node counts by itself."""
+    first: dict[str, str] = {}
+    for status in statuses:
+        for problem in [*(each.problem for each in status.keys if each.problem.action), *status.warnings]:
+            problem.action = first.setdefault(_SECONDS.sub("", problem.action), problem.action)
 
 
 def _verdict(

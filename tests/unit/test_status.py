@@ -82,3 +82,13 @@ def test_the_handoff_is_the_latest_that_any_node_has_heard_of() -> None:
     merged = merge_statuses([node("n", handoff=each) for each in [None, *heard]])
     assert merged.as_json()["handoff"] == {"done": 0.4, "remaining_seconds": None, "summary": "words"}
     assert merge_statuses([node("n1")]).as_json()["handoff"] is None
+
+
+def test_advice_that_differs_only_in_its_countdown_is_given_once() -> None:
+    def waiting(node_id: str, reason: str, seconds: int) -> pb.StatusResponse:
+        return node(node_id, pb.Problem(cause=Cause.MISSING_DATA, reason=reason, action=f"in {seconds} s"))
+
+    statuses = [waiting("n1", "n2 is away", 590), waiting("n3", "n2, n4 are away", 589)]
+    [verdict] = merge_statuses(statuses).verdicts
+    assert [each.action for each in verdict.findings] == ["in 590 s"] * 2
+    assert statuses[1].keys[0].problem.action == "in 589 s"
