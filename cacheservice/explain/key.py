@@ -40,6 +40,8 @@ def describe_key(response: ExplainResponse) -> dict[str, str]:
 
 
 def _state(entry: ExplainedEntry) -> str:
+    if entry.kind == "rate_limit":
+        return "rate limit"
     kind = "absence" if entry.kind == "absent" else entry.kind.replace("_", " ")
     return f"cached {kind}" + (", served as stale" if entry.ttl_seconds < 0 else "")
 

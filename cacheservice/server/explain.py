@@ -28,6 +28,7 @@ from cacheservice.store import (
     value_start,
     version_of,
 )
+from cacheservice.store.entry import is_rate_limit
 from cacheservice.v1 import explain_pb2
 from cacheservice.wire.status import from_call
 
@@ -119,7 +120,7 @@ def _loads(loads: KeyFigures, now: int) -> explain_pb2.ExplainedLoads:
 
 
 def _entry(packed: bytes, now: int) -> explain_pb2.ExplainedEntry:
-    kind = "absent" if is_absent(packed) else "value"
+    kind = "absent" if is_absent(packed) else "rate_limit" if is_rate_limit(packed) else "value"
     start = value_start(packed)
     if is_collection(packed):
         start = start_of(packed, start)

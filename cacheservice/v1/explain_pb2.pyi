@@ -142,7 +142,7 @@ class ExplainedEntry(_message.Message):
     TAGS_FIELD_NUMBER: _builtins.int
     TTL_SECONDS_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """"value", "absent" (a negative entry), "hash", "list", "set" or "sorted_set"."""
+    """"value", "absent" (a negative entry), "rate_limit", "hash", "list", "set" or "sorted_set"."""
     version: _builtins.int
     """As in GetResponse."""
     age_seconds: _builtins.float

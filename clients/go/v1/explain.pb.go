@@ -183,7 +183,7 @@ func (x *ExplainResponse) GetLoads() *ExplainedLoads {
 // An entry without its value.
 type ExplainedEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// "value", "absent" (a negative entry), "hash", "list", "set" or "sorted_set".
+	// "value", "absent" (a negative entry), "rate_limit", "hash", "list", "set" or "sorted_set".
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	// As in GetResponse.
 	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`

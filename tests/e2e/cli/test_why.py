@@ -37,6 +37,7 @@ def test_an_entry_is_described_without_its_value(addresses: list[str]) -> None:
     with SyncClient(addresses, timeout=10) as cache:
         version = cache.set("user:1", b"secret", tags=["org:7"]).version
         cache.hash("user:2").set({"name": b"Ada"})
+        cache.rate_limit("logins:ada", 5, 3_600)
     lines = dict(
         line.split(maxsplit=1) for line in cli("why", "user:1", "--target", addresses[0]).splitlines()
     )
@@ -45,6 +46,7 @@ def test_an_entry_is_described_without_its_value(addresses: list[str]) -> None:
     assert lines["rules"] == "consistency = default, max_ttl_seconds = 600, policy = lru"
     assert len(lines["owners"].split(", ")) == 2
     assert states("user:2", addresses) == {"cached hash"}
+    assert states("logins:ada", addresses) == {"rate limit"}
 
 
 def test_every_node_tells_why_a_key_went(addresses: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
