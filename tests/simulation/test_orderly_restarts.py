@@ -97,7 +97,7 @@ def test_writes_that_wait_for_a_paused_node_undo_no_later_ones(has_lost_a_node: 
             await site.until(lambda: site.node("n2").is_balanced)
         await asyncio.sleep(5)
         holders = site.node("n1").ownership.holders
-        keys = [key for key in keys_of("job:done:a") + keys_of("job:new:a") if holders(key).primary == "n1"]
+        keys = [key for key in keys_of("deleted:a") + keys_of("replaced:a") if holders(key).primary == "n1"]
         pause = asyncio.create_task(site.world.stand_still(site.world.nodes["n2"], 9_999))
         await asyncio.sleep(0.01)
         await site.write(keys, via="n1")
