@@ -35,7 +35,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from enum import IntEnum
 
 from cacheservice.node.cluster.configuration import (
     FINAL,
@@ -44,6 +43,7 @@ from cacheservice.node.cluster.configuration import (
     Noeviction,
     Placement,
     Progress,
+    Standing,
     Status,
     count_domains,
     dense_ranks,
@@ -51,17 +51,6 @@ from cacheservice.node.cluster.configuration import (
 )
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.ring import shared_ring
-
-
-class _Standing(IntEnum):
-    """Orders the nodes of one rank, the most reliable first."""
-
-    UNBROKEN = 0
-    REJOINED = 1
-    RESTARTED = 2
-    ABSENT = 3
-    INCOMPLETE = 4
-    LOST = 5
 
 
 def placement_of(current: Configuration) -> Placement:
@@ -194,12 +183,12 @@ class Changes:
 
         def standing(node_id: str) -> tuple[int, ...]:
             if not placed.is_present(node_id, records):
-                return (_Standing.ABSENT if node_id in disks or node_id in partial else _Standing.LOST,)
+                return (Standing.ABSENT if node_id in disks or node_id in partial else Standing.LOST,)
             if not self._has_restarted(node_id):
                 is_back = records[node_id].joined == self.draft.term
-                return (_Standing.REJOINED if is_back else _Standing.UNBROKEN,)
+                return (Standing.REJOINED if is_back else Standing.UNBROKEN,)
             status = self.statuses[node_id]
-            kind = _Standing.RESTARTED if status.has_noeviction_entries else _Standing.INCOMPLETE
+            kind = Standing.RESTARTED if status.has_noeviction_entries else Standing.INCOMPLETE
             return kind, -status.restored, 0 if status.restored == FINAL else status.disk
 
         ranks = dense_ranks({each: (rank, *standing(each)) for each, rank in before.ranks.items()})

@@ -40,7 +40,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from enum import IntEnum
 from functools import cached_property
 
 from cacheservice.clock import LOGICAL_BITS
@@ -56,6 +55,7 @@ from cacheservice.node.cluster.configuration import (
     Placement,
     Progress,
     RebalancingDelay,
+    Standing,
     Status,
     Successors,
     Voters,
@@ -328,19 +328,6 @@ def changes_nothing(before: Configuration, after: Configuration) -> bool:
         return each.records, handoff, each.rebalancing_delay, each.unsent_to, given_up, quorums, each.rivals
 
     return not after.begins_flush and outline(before) == outline(after)
-
-
-class _Standing(IntEnum):
-    """What has happened to a node since the last term. Orders nodes of one rank, the most reliable first."""
-
-    UNBROKEN = 0
-    REJOINED = 1
-    RESTARTED = 2
-    FAILING = 3
-    ABSENT = 4
-    INCOMPLETE = 5
-    """Restarted with files that lack volatile entries, which an absent node may have."""
-    LOST = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -816,22 +803,22 @@ class _Succession:
         def standing(node_id: str) -> tuple[int, ...]:
             rank = placed.ranks[node_id]
             if node_id not in disks:
-                return rank, _Standing.LOST
+                return rank, Standing.LOST
             if not placed.is_present(node_id, records):
-                return rank, _Standing.ABSENT
+                return rank, Standing.ABSENT
             if guarantee is not Guarantee.VOLATILE and node_id in self._failing:
-                return rank, _Standing.FAILING, records[node_id].disk
+                return rank, Standing.FAILING, records[node_id].disk
             if guarantee is Guarantee.VOLATILE and node_id not in self._running:
                 status = self._present[node_id]
-                kind = _Standing.INCOMPLETE if status.restored == INCOMPLETE else _Standing.RESTARTED
+                kind = Standing.INCOMPLETE if status.restored == INCOMPLETE else Standing.RESTARTED
                 return rank, kind, -status.restored, 0 if status.restored == FINAL else records[node_id].disk
             if node_id not in self._running or placed.term < min(self._last.term, records[node_id].joined):
                 # Journals differ by the writes that were in flight, so all but one are compared.
                 # A clock that is ahead has expired entries early, which the others must not drop too.
                 status = self._present[node_id]
                 flaws = status.progress.has_failing_disk, status.uncertain_ms, status.restored == INCOMPLETE
-                return rank, _Standing.RESTARTED, *flaws, records[node_id].disk
-            return rank, _Standing.REJOINED if records[node_id].joined == self._term else _Standing.UNBROKEN
+                return rank, Standing.RESTARTED, *flaws, records[node_id].disk
+            return rank, Standing.REJOINED if records[node_id].joined == self._term else Standing.UNBROKEN
 
         ranks = dense_ranks({each: standing(each) for each in placed.ranks})
         # Unless they are final, a temporary replica's files may have entries from an earlier delay.
