@@ -297,22 +297,22 @@ class CatchUp:
             return has_gap or missed.after < table.dropped_until
 
         def is_outdated(key: str, packed: bytes) -> bool:
-            placed_by, tags = self._namespaces.of(key).placed_by, tags_of(packed)
-            if version_of(packed) >= joined_at or placed_by in (Guarantee.DURABLE, Guarantee.STRICT):
+            if version_of(packed) >= joined_at:
+                return False
+            placed_by = self._namespaces.of(key).placed_by
+            if placed_by in (Guarantee.DURABLE, Guarantee.STRICT):
                 return False
             if placed_by is Guarantee.VOLATILE:
                 is_in_doubt, is_last = covers_all(), self._node_id in cached.holders(key).in_line
             else:
-                forgotten, holders = (
-                    max(table.forgotten_noeviction, self._forgotten_noeviction),
-                    kept.holders(key),
-                )
-                is_in_doubt = covers_all() and (bool(tags) or forgotten > since)
+                forgotten = max(table.forgotten_noeviction, self._forgotten_noeviction)
+                is_in_doubt = covers_all() and (forgotten > since or bool(tags_of(packed)))
+                holders = kept.holders(key)
                 # The copy of an owner that is behind may yet be merged.
                 is_last = self._node_id in holders.in_line or (
                     is_split and (is_in_doubt or not holders.primary)
                 )
-            return is_last and (is_in_doubt or table.matches_later(key, tags, missed.after, since))
+            return is_last and (is_in_doubt or table.matches_later(key, tags_of(packed), missed.after, since))
 
         def removed(key: str) -> None:
             shard.disk.discarded(key, 0)
