@@ -363,7 +363,8 @@ def _lost(facts: Facts) -> Iterator[Problem]:
     if (loss := facts.loss) is None:
         return
     spread = facts.noeviction - shared_ring(facts.configuration.target).colocated
-    parts = [f"{_namespaces(names)}" for names in [facts.noeviction & loss.colocated] if names]
+    colocated = facts.noeviction & loss.colocated
+    parts = [_namespaces(colocated)] if colocated else []
     if spread:
         parts.append(f"about {max(loss.share, 0.01):.0%} of the keys of {_namespaces(spread)}")
     if parts:

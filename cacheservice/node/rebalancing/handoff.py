@@ -389,9 +389,8 @@ class Handoff:
 
     def _new_stages(self, current: Configuration) -> tuple[_HandoffStage, _HandoffStage]:
         """Returns the stage of the partitions that never evict, and that of the others."""
-        return self._stage(current, lambda part: not part.evicts), self._stage(
-            current, lambda part: part.evicts
-        )
+        kept = self._stage(current, lambda part: not part.evicts)
+        return kept, self._stage(current, lambda part: part.evicts)
 
     def _stage(self, current: Configuration, has: Callable[[Store], bool]) -> _HandoffStage:
         parts = {name: part for name, part in self._shard.store.parts.items() if has(part)}
