@@ -14,6 +14,17 @@ TIMEOUT_MS = 5_000
 KEYS = [f"key:{number}" for number in range(200)]
 
 
+async def play_story(world: World, story: Callable[[World], Awaitable[None]]) -> None:
+    """Plays the story once the cluster is whole, and stops the world. A failure shows the trace."""
+    try:
+        await world.until_whole(30)
+        await story(world)
+        assert not world.bugs
+    finally:
+        print(*world.trace, sep="\n")
+        world.stop()
+
+
 def simulate(
     seed: int,
     count: int,

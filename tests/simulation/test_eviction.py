@@ -11,7 +11,7 @@ import pytest
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import EXCLUSIVE_LOCK, Get, RateLimit, Set, SetResult
 from cacheservice.store import POLICIES, Store
-from tests.simulation.restarts import crash_all, start_all, stop_all
+from tests.simulation.restarts import crash_all, play_story, start_all, stop_all
 from tests.simulation.scenarios import call
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World
@@ -36,13 +36,7 @@ def simulate(story: Story, policy: str = "lru", journal: JournalMode = JournalMo
         kind = type("World", (FullWorld,), {"policy": policy, "pages": count()})
         namespaces = Namespaces(NamespacePolicy(journal=journal))
         world = kind(0, 3, max_bytes=MAX_BYTES, namespaces=namespaces, has_disks=True)
-        try:
-            await world.until_whole(30)
-            await story(world)
-            assert not world.bugs
-        finally:
-            print(*world.trace, sep="\n")
-            world.stop()
+        await play_story(world, story)
 
     run(once())
 

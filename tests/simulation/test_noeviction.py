@@ -22,6 +22,7 @@ from cacheservice.node.operations import (
     TransactionResult,
 )
 from cacheservice.server.status import facts_of
+from tests.simulation.restarts import play_story
 from tests.simulation.scenarios import call, until
 from tests.simulation.virtual_time import run
 from tests.simulation.workload import transaction
@@ -55,13 +56,7 @@ def simulate(
             has_disks=True,
             shares={"s": share, **others},
         )
-        try:
-            await world.until_whole(30)
-            await story(world)
-            assert not world.bugs
-        finally:
-            print(*world.trace, sep="\n")
-            world.stop()
+        await play_story(world, story)
 
     run(once())
 
