@@ -41,6 +41,8 @@ class NamespacePolicy:
 
     default_ttl_ms: int = 0
     """Time to live of an entry that is written without one."""
+    loaded_ttl_ms: int = 0
+    """Time to live of a loaded value that is written without one. Only set if `default_ttl_ms` is not."""
     max_ttl_ms: int = 0
     """Maximum time to live; entries with a longer one, or none, get this one."""
     ttl_jitter: float = 0

@@ -118,6 +118,7 @@ def _policy(node: Settings, namespace: str) -> NamespacePolicy:
     journal = "write" if is_strict and node.data_dir else settings.journal
     return NamespacePolicy(
         default_ttl_ms=_milliseconds(settings.default_ttl_seconds),
+        loaded_ttl_ms=_milliseconds(node.loaded_ttl_seconds(namespace)),
         max_ttl_ms=_milliseconds(settings.max_ttl_seconds),
         ttl_jitter=settings.ttl_jitter,
         stale_ms=_milliseconds(settings.stale_seconds),

@@ -406,6 +406,7 @@ class SetRequest(_message.Message):
     EXACT_TTL_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
+    EXPIRES_BY_DEFAULT_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key, 1 to 3,072 bytes."""
     value: _builtins.bytes
@@ -413,7 +414,9 @@ class SetRequest(_message.Message):
     removes the old value, except in journaled, strict and noeviction namespaces.
     """
     ttl_seconds: _builtins.float
-    """How long the entry is fresh; 0 means for ever, unless the namespace's settings give a default."""
+    """How long the entry is fresh; 0 means for ever, unless the namespace's settings give a default, or the value
+    `expires_by_default`, as a loaded one does.
+    """
     stale_seconds: _builtins.float
     """How long after ttl_seconds the entry is still served, as STALE; 0 means not at all, unless the namespace's settings
     give a default.
@@ -454,6 +457,11 @@ class SetRequest(_message.Message):
     """
     lock: Global___LockKind.ValueType
     """Says that the write acquires or renews a lock. `exact_ttl` must then be true."""
+    expires_by_default: _builtins.bool
+    """Whether the entry gets about a day if neither ttl_seconds nor the namespace's default_ttl_seconds is set, so that
+    a missed invalidation does not last for ever. Absent: it does if the value was loaded with a lease_token. Pass true
+    for a copy of the origin's value that has no token. No effect in journaled, strict and noeviction namespaces.
+    """
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Labels by which InvalidateTag removes the entry: at most 16, each 1 to 128 bytes without NUL."""
@@ -481,13 +489,19 @@ class SetRequest(_message.Message):
         exact_ttl: _builtins.bool = ...,
         attempt: Global___Attempt | None = ...,
         lock: Global___LockKind.ValueType = ...,
+        expires_by_default: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_by_default", b"_expires_by_default", "attempt", b"attempt", "condition", b"condition", "expires_by_default", b"expires_by_default", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "attempt", b"attempt", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "lock", b"lock", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_by_default", b"_expires_by_default", "absent", b"absent", "attempt", b"attempt", "condition", b"condition", "exact_ttl", b"exact_ttl", "expires_by_default", b"expires_by_default", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "lock", b"lock", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expires_by_default: _TypeAlias = _typing.Literal["expires_by_default"]  # noqa: Y015
+    _WhichOneofArgType__expires_by_default: _TypeAlias = _typing.Literal["_expires_by_default", b"_expires_by_default"]  # noqa: Y015
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["if_absent", "if_present", "if_version"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_by_default) -> _WhichOneofReturnType__expires_by_default | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_condition) -> _WhichOneofReturnType_condition | None: ...
 
 Global___SetRequest: _TypeAlias = SetRequest  # noqa: Y015

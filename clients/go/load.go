@@ -656,6 +656,9 @@ func (l load) release(ctx context.Context, lease *driver.LeaseAt, result outcome
 // end stores the loader's result, or reports its failure or its verification.
 func (l load) end(ctx context.Context, lease *driver.LeaseAt, result outcome, took time.Duration) outcome {
 	request := l.options.request(l.key, result.data)
+	if l.options.hasTTL && l.options.ttl == 0 {
+		request.ExpiresByDefault = new(false)
+	}
 	switch _, isUnencodable := result.err.(*unencodable); {
 	case lease == nil:
 		return result

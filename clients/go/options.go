@@ -22,11 +22,12 @@ type options struct {
 	ttl, stale, staleIfError, absentTTL time.Duration
 	tags                                []string
 	conditions                          []func(*driver.SetRequest)
-	inBackground                        bool
+	inBackground, hasTTL                bool
 }
 
-// TTL is the time for which the entry is fresh.
-func TTL(d time.Duration) Option { return func(o *options) { o.ttl = d } }
+// TTL is the time for which the entry is fresh. If the namespace has no default, 0 means for ever, and a loaded value
+// without this option gets about a day.
+func TTL(d time.Duration) Option { return func(o *options) { o.ttl, o.hasTTL = d, true } }
 
 // Stale is the time after the TTL during which the entry is still served, while GetOrLoad refreshes it.
 func Stale(d time.Duration) Option { return func(o *options) { o.stale = d } }

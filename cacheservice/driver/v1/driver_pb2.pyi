@@ -545,6 +545,7 @@ class SetRequest(_message.Message):
     EXACT_TTL_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
+    EXPIRES_BY_DEFAULT_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     UPLOAD_FIELD_NUMBER: _builtins.int
     key: _builtins.str
@@ -561,6 +562,7 @@ class SetRequest(_message.Message):
     absent: _builtins.bool
     exact_ttl: _builtins.bool
     lock: _cache_pb2.LockKind.ValueType
+    expires_by_default: _builtins.bool
     collection: _builtins.bool
     """True: `value` is a collection in the form in which Scan lists its value, to copy it to another cluster.
     Anything else in `value` is INVALID_ARGUMENT.
@@ -592,15 +594,21 @@ class SetRequest(_message.Message):
         exact_ttl: _builtins.bool = ...,
         attempt: _cache_pb2.Attempt | None = ...,
         lock: _cache_pb2.LockKind.ValueType = ...,
+        expires_by_default: _builtins.bool | None = ...,
         collection: _builtins.bool = ...,
         upload: Global___Upload | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "condition", b"condition", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "upload", b"upload"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_expires_by_default", b"_expires_by_default", "attempt", b"attempt", "condition", b"condition", "expires_by_default", b"expires_by_default", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "upload", b"upload"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "attempt", b"attempt", "collection", b"collection", "condition", b"condition", "exact_ttl", b"exact_ttl", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "lock", b"lock", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "upload", b"upload", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expires_by_default", b"_expires_by_default", "absent", b"absent", "attempt", b"attempt", "collection", b"collection", "condition", b"condition", "exact_ttl", b"exact_ttl", "expires_by_default", b"expires_by_default", "if_absent", b"if_absent", "if_present", b"if_present", "if_version", b"if_version", "key", b"key", "lease_token", b"lease_token", "load_seconds", b"load_seconds", "lock", b"lock", "min_replicas", b"min_replicas", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "upload", b"upload", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__expires_by_default: _TypeAlias = _typing.Literal["expires_by_default"]  # noqa: Y015
+    _WhichOneofArgType__expires_by_default: _TypeAlias = _typing.Literal["_expires_by_default", b"_expires_by_default"]  # noqa: Y015
     _WhichOneofReturnType_condition: _TypeAlias = _typing.Literal["if_absent", "if_present", "if_version"]  # noqa: Y015
     _WhichOneofArgType_condition: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_by_default) -> _WhichOneofReturnType__expires_by_default | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_condition) -> _WhichOneofReturnType_condition | None: ...
 
 Global___SetRequest: _TypeAlias = SetRequest  # noqa: Y015

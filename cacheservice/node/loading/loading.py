@@ -235,6 +235,10 @@ class Loading:
 
     # For new entries
 
+    def is_load(self, key: str, token: bytes) -> bool:
+        """Whether the token's holder asks the origin. An import, for instance, does not."""
+        return len(token) > 0 and self._leases.is_load(key, token)
+
     def add_load_times(self, key: str, entry: Entry, token: bytes) -> None:
         """Fills in `load_ms` and `stale_if_error_ms` of an entry that a load has produced, where they are 0.
 

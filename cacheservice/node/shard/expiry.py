@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from cacheservice.errors import (
     InvalidArgument,
 )
@@ -10,6 +12,9 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.store import (
     Entry,
 )
+
+LOADED_TTL_JITTER: Final = 0.1
+"""Values that a cold start has loaded within minutes expire over hours."""
 
 
 def new_entry(
@@ -49,6 +54,8 @@ def next_head(
 
     An existing entry keeps its tags, and its expiry unless the edit `renews` it.
     """
+    if token and not ttl_ms and shard.loading.is_load(key, token):
+        ttl_ms = loaded_ttl_ms(shard, key)
     expires = expiry_times(shard, key, ttl_ms, 0, now)[0] if old is None or renews else old.expires
     if old is not None:
         return old.successor(now, expires)
@@ -58,6 +65,12 @@ def next_head(
         head.stale_if_error_ms = 0  # Only a collection is edited with a lease, and none is served stale.
     shard.loading.limit_to_window(key, head, token)
     return head
+
+
+def loaded_ttl_ms(shard: Shard, key: str) -> int:
+    """Returns the time to live to ask for on behalf of a loader that has passed none, or 0."""
+    ttl_ms = shard.namespaces.of(key).loaded_ttl_ms
+    return ttl_ms - int(ttl_ms * LOADED_TTL_JITTER * shard.random.random()) if ttl_ms else 0
 
 
 def expiry_times(shard: Shard, key: str, ttl_ms: int, stale_ms: int, now: int) -> tuple[int, int]:

@@ -460,6 +460,8 @@ def _fill_set_request(request: driver_pb2.SetRequest, operation: Set) -> None:
     request.min_replicas, request.lease_token = operation.min_replicas, operation.lease_token
     request.absent, request.collection = operation.absent, operation.collection
     request.exact_ttl = operation.exact_ttl
+    if operation.expires_by_default is not None:
+        request.expires_by_default = operation.expires_by_default
     if operation.lock:
         request.lock = operation.lock  # type: ignore[assignment]
     if operation.tags:

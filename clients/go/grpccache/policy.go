@@ -170,10 +170,12 @@ func (m *method) adoptTimes(policy *CachePolicy) (err error) {
 		return time.Duration(math.Round(seconds*1e6)) * time.Microsecond
 	}
 	m.cachesNotFound, m.times = policy.NotFoundTtlSeconds > 0, []cacheservice.Option{
-		cacheservice.TTL(duration("ttl_seconds", policy.TtlSeconds)),
 		cacheservice.Stale(duration("stale_seconds", policy.StaleSeconds)),
 		cacheservice.StaleIfError(duration("stale_if_error_seconds", policy.StaleIfErrorSeconds)),
 		cacheservice.AbsentTTL(duration("not_found_ttl_seconds", policy.NotFoundTtlSeconds)),
+	}
+	if policy.TtlSeconds != 0 { // In a proto file, 0 is the same as no time to live.
+		m.times = append(m.times, cacheservice.TTL(duration("ttl_seconds", policy.TtlSeconds)))
 	}
 	return err
 }

@@ -727,7 +727,8 @@ type SetRequest struct {
 	// The value, 0 bytes to max_value_bytes. A larger one is an error. Without a condition or a lease_token, that also
 	// removes the old value, except in journaled, strict and noeviction namespaces.
 	Value []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// How long the entry is fresh; 0 means for ever, unless the namespace's settings give a default.
+	// How long the entry is fresh; 0 means for ever, unless the namespace's settings give a default, or the value
+	// `expires_by_default`, as a loaded one does.
 	TtlSeconds float64 `protobuf:"fixed64,3,opt,name=ttl_seconds,json=ttlSeconds,proto3" json:"ttl_seconds,omitempty"`
 	// How long after ttl_seconds the entry is still served, as STALE; 0 means not at all, unless the namespace's settings
 	// give a default.
@@ -767,9 +768,13 @@ type SetRequest struct {
 	// Makes retries safe.
 	Attempt *Attempt `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// Says that the write acquires or renews a lock. `exact_ttl` must then be true.
-	Lock          LockKind `protobuf:"varint,16,opt,name=lock,proto3,enum=cacheservice.v1.LockKind" json:"lock,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Lock LockKind `protobuf:"varint,16,opt,name=lock,proto3,enum=cacheservice.v1.LockKind" json:"lock,omitempty"`
+	// Whether the entry gets about a day if neither ttl_seconds nor the namespace's default_ttl_seconds is set, so that
+	// a missed invalidation does not last for ever. Absent: it does if the value was loaded with a lease_token. Pass true
+	// for a copy of the origin's value that has no token. No effect in journaled, strict and noeviction namespaces.
+	ExpiresByDefault *bool `protobuf:"varint,17,opt,name=expires_by_default,json=expiresByDefault,proto3,oneof" json:"expires_by_default,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *SetRequest) Reset() {
@@ -925,6 +930,13 @@ func (x *SetRequest) GetLock() LockKind {
 		return x.Lock
 	}
 	return LockKind_LOCK_KIND_UNSPECIFIED
+}
+
+func (x *SetRequest) GetExpiresByDefault() bool {
+	if x != nil && x.ExpiresByDefault != nil {
+		return *x.ExpiresByDefault
+	}
+	return false
 }
 
 type isSetRequest_Condition interface {
@@ -3458,7 +3470,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"ageSeconds\x12\x1b\n" +
 	"\tserved_by\x18\x06 \x01(\tR\bservedBy\x12\x12\n" +
 	"\x04hops\x18\a \x01(\rR\x04hops\x12!\n" +
-	"\ffrom_replica\x18\b \x01(\bR\vfromReplica\"\xb0\x04\n" +
+	"\ffrom_replica\x18\b \x01(\bR\vfromReplica\"\xfa\x04\n" +
 	"\n" +
 	"SetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -3481,8 +3493,10 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x06absent\x18\r \x01(\bR\x06absent\x12\x1b\n" +
 	"\texact_ttl\x18\x0e \x01(\bR\bexactTtl\x122\n" +
 	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12-\n" +
-	"\x04lock\x18\x10 \x01(\x0e2\x19.cacheservice.v1.LockKindR\x04lockB\v\n" +
-	"\tcondition\"\xb4\x01\n" +
+	"\x04lock\x18\x10 \x01(\x0e2\x19.cacheservice.v1.LockKindR\x04lock\x121\n" +
+	"\x12expires_by_default\x18\x11 \x01(\bH\x01R\x10expiresByDefault\x88\x01\x01B\v\n" +
+	"\tconditionB\x15\n" +
+	"\x13_expires_by_default\"\xb4\x01\n" +
 	"\vSetResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.SetOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1a\n" +

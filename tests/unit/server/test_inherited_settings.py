@@ -46,7 +46,7 @@ def test_a_default_value_overrides_too_also_in_a_worker() -> None:
     del own["ttl_jitter"]
     settings = settings_with(TOP_LEVEL, **own, share=0.5, regions="local")
     of_worker = Settings.model_validate_json(settings.model_dump_json(exclude_unset=True))
-    expected = replace(namespaces_of(Settings(ttl_jitter=0.5)).default, origin="a")
+    expected = replace(namespaces_of(Settings(ttl_jitter=0.5, default_ttl_seconds=0)).default, origin="a")
     assert namespaces_of(settings).of("a:1") == namespaces_of(of_worker).of("a:1") == expected
 
 
@@ -149,3 +149,26 @@ def test_the_removed_brake_is_accepted_with_a_warning(
     log_removed_settings(settings)
     assert "load_brake has no effect" in caplog.text
     assert (settings.namespace("a").origin, settings.namespace("a").max_concurrent_loads) == ("", 5)
+
+
+@pytest.mark.parametrize(
+    ("top_level", "own", "days"),
+    [
+        ({}, {}, 1),
+        ({"max_ttl_seconds": 600_000}, {"share": 0.1}, 1),
+        ({"default_ttl_seconds": 0}, {}, 0),
+        ({"default_ttl_seconds": 60}, {}, 0),
+        ({}, {"default_ttl_seconds": 0}, 0),
+        ({}, {"consistency": "strict"}, 0),
+        ({}, {"journal": "second"}, 0),
+        ({}, {"policy": "noeviction", "share": 0.1}, 0),
+        ({"policy": "noeviction"}, {}, 0),
+    ],
+)
+def test_loaded_values_get_a_day_unless_a_setting_says_otherwise_also_in_a_worker(
+    top_level: dict[str, Any], own: dict[str, Any], days: int
+) -> None:
+    settings = settings_with(top_level | {"data_dir": "data"}, **own)
+    of_worker = Settings.model_validate_json(settings.model_dump_json(exclude_unset=True))
+    for each in (settings, of_worker):
+        assert namespaces_of(each).of("a:1").loaded_ttl_ms == days * 86_400_000

@@ -891,6 +891,7 @@ type SetRequest struct {
 	ExactTtl            bool                   `protobuf:"varint,14,opt,name=exact_ttl,json=exactTtl,proto3" json:"exact_ttl,omitempty"`
 	Attempt             *v1.Attempt            `protobuf:"bytes,15,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Lock                v1.LockKind            `protobuf:"varint,16,opt,name=lock,proto3,enum=cacheservice.v1.LockKind" json:"lock,omitempty"`
+	ExpiresByDefault    *bool                  `protobuf:"varint,17,opt,name=expires_by_default,json=expiresByDefault,proto3,oneof" json:"expires_by_default,omitempty"`
 	// True: `value` is a collection in the form in which Scan lists its value, to copy it to another cluster.
 	// Anything else in `value` is INVALID_ARGUMENT.
 	Collection bool `protobuf:"varint,100,opt,name=collection,proto3" json:"collection,omitempty"`
@@ -1053,6 +1054,13 @@ func (x *SetRequest) GetLock() v1.LockKind {
 		return x.Lock
 	}
 	return v1.LockKind(0)
+}
+
+func (x *SetRequest) GetExpiresByDefault() bool {
+	if x != nil && x.ExpiresByDefault != nil {
+		return *x.ExpiresByDefault
+	}
+	return false
 }
 
 func (x *SetRequest) GetCollection() bool {
@@ -7205,7 +7213,7 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\n" +
 	"held_bytes\x18k \x01(\rR\theldBytes\x12\x1d\n" +
 	"\n" +
-	"refresh_ms\x18l \x01(\x04R\trefreshMs\"\x88\x05\n" +
+	"refresh_ms\x18l \x01(\x04R\trefreshMs\"\xd2\x05\n" +
 	"\n" +
 	"SetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -7228,12 +7236,14 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x06absent\x18\r \x01(\bR\x06absent\x12\x1b\n" +
 	"\texact_ttl\x18\x0e \x01(\bR\bexactTtl\x122\n" +
 	"\aattempt\x18\x0f \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x12-\n" +
-	"\x04lock\x18\x10 \x01(\x0e2\x19.cacheservice.v1.LockKindR\x04lock\x12\x1e\n" +
+	"\x04lock\x18\x10 \x01(\x0e2\x19.cacheservice.v1.LockKindR\x04lock\x121\n" +
+	"\x12expires_by_default\x18\x11 \x01(\bH\x01R\x10expiresByDefault\x88\x01\x01\x12\x1e\n" +
 	"\n" +
 	"collection\x18d \x01(\bR\n" +
 	"collection\x126\n" +
 	"\x06upload\x18e \x01(\v2\x1e.cacheservice.driver.v1.UploadR\x06uploadB\v\n" +
-	"\tcondition\"o\n" +
+	"\tconditionB\x15\n" +
+	"\x13_expires_by_default\"o\n" +
 	"\x06Upload\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x16\n" +
 	"\x06pieces\x18\x02 \x01(\rR\x06pieces\x12\x16\n" +

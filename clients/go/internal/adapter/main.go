@@ -52,7 +52,7 @@ type request struct {
 	Timeout       int     `json:"timeout_ms"`
 	LoadTimeout   int     `json:"wait_ms"`
 	Period        int     `json:"period_ms"`
-	TTL           int     `json:"ttl_ms"`
+	TTL           *int    `json:"ttl_ms"`
 	Stale         int     `json:"stale_ms"`
 	StaleIfError  int     `json:"stale_if_error_ms"`
 	AbsentTTL     int     `json:"absent_ttl_ms"`
@@ -156,7 +156,7 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 		}
 		return cache.Delete(ctx, r.Key)
 	case "touch":
-		return cache.Touch(ctx, r.Key, ms(r.TTL))
+		return cache.Touch(ctx, r.Key, ms(*r.TTL))
 	case "increment":
 		sum, err := client.Increment(ctx, r.Key, r.Delta, 0)
 		return fmt.Sprint(sum), err
@@ -178,7 +178,7 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 		if r.Wait {
 			acquire = client.Lock
 		}
-		lock, err := acquire(ctx, r.Key, ms(r.TTL))
+		lock, err := acquire(ctx, r.Key, ms(*r.TTL))
 		if err != nil {
 			return nil, err
 		}
@@ -303,8 +303,11 @@ func (a *adapter) load(ctx context.Context, cache cacheservice.Cache[json.RawMes
 
 func (r request) options() []cacheservice.Option {
 	options := []cacheservice.Option{
-		cacheservice.TTL(ms(r.TTL)), cacheservice.Stale(ms(r.Stale)), cacheservice.StaleIfError(ms(r.StaleIfError)),
+		cacheservice.Stale(ms(r.Stale)), cacheservice.StaleIfError(ms(r.StaleIfError)),
 		cacheservice.AbsentTTL(ms(r.AbsentTTL)), cacheservice.Tags(r.Tags...),
+	}
+	if r.TTL != nil {
+		options = append(options, cacheservice.TTL(ms(*r.TTL)))
 	}
 	if r.Background {
 		options = append(options, cacheservice.InBackground())

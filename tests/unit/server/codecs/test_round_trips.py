@@ -98,6 +98,7 @@ NESTED: dict[str, Make] = {
 }
 GIVEN = {name: make() for name, make in NESTED.items()} | {
     "first_sent_at": 5,
+    "expires_by_default": True,
     "cause": ops.DeleteCause.TOO_LARGE,
     "reason": ops.NotStored.CONDITION,
     "awaited_load": ops.AwaitedLoad.FAILED,

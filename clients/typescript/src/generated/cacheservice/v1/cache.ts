@@ -123,6 +123,7 @@ export interface SetRequest {
   exactTtl: boolean;
   attempt: Attempt | undefined;
   lock: LockKind;
+  expiresByDefault?: boolean | undefined;
 }
 
 export interface SetResponse {
@@ -602,6 +603,7 @@ function createBaseSetRequest(): SetRequest {
     exactTtl: false,
     attempt: undefined,
     lock: 0,
+    expiresByDefault: undefined,
   };
 }
 
@@ -657,6 +659,9 @@ export const SetRequest: MessageFns<SetRequest> = {
     }
     if (message.lock !== 0) {
       writer.uint32(128).int32(message.lock);
+    }
+    if (message.expiresByDefault !== undefined) {
+      writer.uint32(136).bool(message.expiresByDefault);
     }
     return writer;
   },
@@ -802,6 +807,14 @@ export const SetRequest: MessageFns<SetRequest> = {
             message.lock = reader.int32() as any;
             continue;
           }
+          case 17: {
+            if (tag !== 136) {
+              break;
+            }
+
+            message.expiresByDefault = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -839,6 +852,7 @@ export const SetRequest: MessageFns<SetRequest> = {
       ? Attempt.fromPartial(object.attempt)
       : undefined;
     message.lock = object.lock ?? 0;
+    message.expiresByDefault = object.expiresByDefault ?? undefined;
     return message;
   },
 };

@@ -16,6 +16,7 @@ import java.util.function.Predicate;
 public final class EntryOptions<T> implements Cloneable {
   final ValueCodec<T> codec;
   double ttl, stale, staleIfError, absentTtl, lease, maxWait;
+  private boolean hasTtl, isLoaded;
   List<String> tags = List.of();
   Predicate<? super T> unless = value -> false;
 
@@ -25,8 +26,19 @@ public final class EntryOptions<T> implements Cloneable {
 
   public ValueCodec<T> codec() { return codec; }
 
-  /** How long the value is fresh. */
-  public EntryOptions<T> ttl(Duration time) { return with(copy -> copy.ttl = seconds("ttl", time)); }
+  /**
+   * How long the value is fresh. If the namespace has no default, zero means for ever, and a loaded value for which this
+   * is not called gets about a day.
+   */
+  public EntryOptions<T> ttl(Duration time) {
+    return with(copy -> {
+      copy.ttl = seconds("ttl", time);
+      copy.hasTtl = true;
+    });
+  }
+
+  /** Says that the value of a plain write is a copy of the origin's, so that it expires by default like a loaded one. */
+  public EntryOptions<T> loaded() { return with(copy -> copy.isLoaded = true); }
 
   /** How long after that it is still served while one caller refreshes it. */
   public EntryOptions<T> stale(Duration time) { return with(copy -> copy.stale = seconds("stale", time)); }
@@ -59,6 +71,7 @@ public final class EntryOptions<T> implements Cloneable {
     } catch (Exception error) {
       throw (InvalidArgument) new InvalidArgument("the value of " + key + " cannot be encoded: " + error).initCause(error);
     }
+    if (ttl == 0 && (hasTtl || isLoaded)) request.setExpiresByDefault(!hasTtl);
     return request.setTtlSeconds(ttl).setStaleSeconds(stale).setStaleIfErrorSeconds(staleIfError);
   }
 

@@ -51,8 +51,9 @@ public class ConformanceAdapter {
     List<String> texts(String name) { return has(name) ? List.of(JSON.fromJson(fields.get(name), String[].class)) : List.of(); }
 
     EntryOptions<JsonElement> options() {
-      return EntryOptions.of(CODEC).ttl(time("ttl_ms")).stale(time("stale_ms")).staleIfError(time("stale_if_error_ms"))
+      var options = EntryOptions.of(CODEC).stale(time("stale_ms")).staleIfError(time("stale_if_error_ms"))
           .absentTtl(time("absent_ttl_ms")).maxWait(time("wait_ms")).tags(texts("tags"));
+      return has("ttl_ms") ? options.ttl(time("ttl_ms")) : options;
     }
   }
 

@@ -189,6 +189,7 @@ export interface SetRequest {
   exactTtl: boolean;
   attempt: Attempt | undefined;
   lock: LockKind;
+  expiresByDefault?: boolean | undefined;
   collection: boolean;
   upload: Upload | undefined;
 }
@@ -1483,6 +1484,7 @@ function createBaseSetRequest(): SetRequest {
     exactTtl: false,
     attempt: undefined,
     lock: 0,
+    expiresByDefault: undefined,
     collection: false,
     upload: undefined,
   };
@@ -1540,6 +1542,9 @@ export const SetRequest: MessageFns<SetRequest> = {
     }
     if (message.lock !== 0) {
       writer.uint32(128).int32(message.lock);
+    }
+    if (message.expiresByDefault !== undefined) {
+      writer.uint32(136).bool(message.expiresByDefault);
     }
     if (message.collection !== false) {
       writer.uint32(800).bool(message.collection);
@@ -1691,6 +1696,14 @@ export const SetRequest: MessageFns<SetRequest> = {
             message.lock = reader.int32() as any;
             continue;
           }
+          case 17: {
+            if (tag !== 136) {
+              break;
+            }
+
+            message.expiresByDefault = reader.bool();
+            continue;
+          }
           case 100: {
             if (tag !== 800) {
               break;
@@ -1744,6 +1757,7 @@ export const SetRequest: MessageFns<SetRequest> = {
       ? Attempt.fromPartial(object.attempt)
       : undefined;
     message.lock = object.lock ?? 0;
+    message.expiresByDefault = object.expiresByDefault ?? undefined;
     message.collection = object.collection ?? false;
     message.upload = (object.upload !== undefined && object.upload !== null)
       ? Upload.fromPartial(object.upload)

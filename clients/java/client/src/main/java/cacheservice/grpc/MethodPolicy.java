@@ -87,8 +87,9 @@ final class MethodPolicy {
   }
 
   <R> EntryOptions<R> options(ValueCodec<R> codec) {
-    return EntryOptions.of(codec).ttl(time(cache.getTtlSeconds())).stale(time(cache.getStaleSeconds()))
+    var options = EntryOptions.of(codec).stale(time(cache.getStaleSeconds()))
         .staleIfError(time(cache.getStaleIfErrorSeconds())).absentTtl(time(cache.getNotFoundTtlSeconds()));
+    return cache.getTtlSeconds() == 0 ? options : options.ttl(time(cache.getTtlSeconds())); // A proto's 0 is no time to live.
   }
 
   private static Duration time(double seconds) { return Duration.ofMillis(Math.round(seconds * 1e3)); }
