@@ -252,6 +252,9 @@ public final class CacheClient implements AutoCloseable {
     return written(response.thenApply(each -> each.getOutcome() == SetOutcome.SET_OUTCOME_STORED));
   }
 
+  /** Call it before the origin is read or changed, to store the value later unless the key has changed meanwhile. */
+  public CompletableFuture<Reservation> reserveAsync(String key) { return Reservation.take(this, key); }
+
   /** Is not atomic: after an error, some of the values may have been stored. */
   public <T> void setAll(Map<String, T> values, EntryOptions<T> options) { join(setAllAsync(values, options)); }
 
@@ -346,7 +349,7 @@ public final class CacheClient implements AutoCloseable {
     return found == null ? null : found.value();
   }
 
-  private CompletableFuture<GetResponse> read(String key, boolean inLoader) {
+  CompletableFuture<GetResponse> read(String key, boolean inLoader) {
     return read(getGetMethod(), GetRequest.newBuilder().setKey(Nodes.checked(key)).setInLoader(inLoader).build());
   }
 
@@ -356,7 +359,7 @@ public final class CacheClient implements AutoCloseable {
   }
 
   /** A node removes the old value if the new one is too large. It cannot if gRPC has refused the whole message. */
-  private CompletableFuture<SetResponse> set(SetRequest.Builder request) {
+  CompletableFuture<SetResponse> set(SetRequest.Builder request) {
     var key = request.getKey();
     localLoads.running.remove(key);
     return nodes.call(getSetMethod(), Kind.WRITE, nodes.timeout, attempt -> request.setAttempt(attempt).build(), response -> List.of())

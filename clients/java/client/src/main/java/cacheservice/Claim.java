@@ -19,7 +19,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * A cached value, or the duty to load it while other callers wait. If {@link #mustLoad}, end the claim with
- * {@link #fill}, {@link #fail}, {@link #skip} or {@link #abandon}, from any thread. Only the first of these has an effect.
+ * {@link #fill}, {@link #reserve}, {@link #fail}, {@link #skip} or {@link #abandon}, from any thread. Only the first of these has an effect.
  * They work even if the thread is interrupted or the caller's gRPC context is cancelled, and their futures never fail.
  */
 public final class Claim<T> implements AutoCloseable {
@@ -108,6 +108,15 @@ public final class Claim<T> implements AutoCloseable {
       Log.warn("refused", caller.key + " is not cached: " + error.getMessage());
       return release(ReleaseLeaseRequest.newBuilder().setNotCacheable("the value was refused: " + error.reason()));
     }, 0)).thenApply(response -> null);
+  }
+
+  /** Reports a value that may only be stored later. The lease ends, and one of the waiting callers loads next. */
+  public CompletableFuture<Reservation> reserve() {
+    if (localLoad != null || isCutShort()) return skip("the value cannot be stored yet").thenApply(unused -> Reservation.LOST);
+    if (!end(Outcome.NONE)) return completedFuture(Reservation.LOST);
+    var request = Reservation.placeholder(caller.key).setLeaseToken(token).build();
+    return awaited(tell(CacheServiceGrpc.getSetMethod(), request, error -> release(ReleaseLeaseRequest.newBuilder()), 0))
+        .thenApply(response -> Reservation.of(client, caller.key, response));
   }
 
   /** Reports a value that is not to be cached, so that the waiting callers load side by side. */

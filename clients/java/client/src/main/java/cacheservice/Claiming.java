@@ -137,10 +137,18 @@ final class Claiming<T> {
     // Only the undecodable version is deleted: another caller may have replaced it, or be loading.
     long limit = Math.min(nodes.timeout, left() / 2);
     var deleted = nodes.call(CacheServiceGrpc.getGetMethod(), Kind.PLAIN, limit, GetRequest.newBuilder().setKey(key).build())
-        .thenCompose(entry -> entry.getVersion() == 0 || !entry.getValue().equals(response.getValue())
+        .thenCompose(entry -> spares(entry) || entry.getVersion() == 0 || !entry.getValue().equals(response.getValue())
             ? CompletableFuture.completedFuture(null)
             : client.delete(DeleteRequest.newBuilder().setKey(key).setIfVersion(entry.getVersion()), limit));
     then(deleted, (unused, error) -> ask(error == null ? undecodable + 1 : 3));
+  }
+
+  /** Delivers the caller's stand-in for a recent placeholder, if it has one. */
+  private boolean spares(GetResponse entry) {
+    if (options.ifReserved == null || !entry.getValue().equals(Reservation.PLACEHOLDER)) return false;
+    if (entry.getAgeSeconds() >= Reservation.SPARED_SECONDS) return false;
+    deliver(new Claim<>(this, new Cached<>(options.ifReserved.apply(entry.getVersion()), false), GetOrLeaseResponse.getDefaultInstance(), null));
+    return true;
   }
 
   /** Follows "Within a process" in docs/reference/client-protocol.md. The counts are of the loads that were waited for. */

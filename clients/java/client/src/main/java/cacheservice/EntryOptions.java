@@ -7,6 +7,7 @@ import java.util.Collection;
 import java.util.List;
 import java.util.Objects;
 import java.util.function.Consumer;
+import java.util.function.LongFunction;
 import java.util.function.Predicate;
 
 /**
@@ -19,6 +20,7 @@ public final class EntryOptions<T> implements Cloneable {
   private boolean hasTtl, isLoaded;
   List<String> tags = List.of();
   Predicate<? super T> unless = value -> false;
+  LongFunction<? extends T> ifReserved;
 
   private EntryOptions(ValueCodec<T> codec) { this.codec = Objects.requireNonNull(codec); }
 
@@ -62,6 +64,12 @@ public final class EntryOptions<T> implements Cloneable {
 
   /** A loaded value for which this holds is returned, but neither cached nor shared. It also gets null. */
   public EntryOptions<T> unless(Predicate<? super T> predicate) { return with(copy -> copy.unless = predicate); }
+
+  /**
+   * A load replaces the placeholder of a {@link Reservation}. With this, it spares one that is under ten seconds old, and
+   * returns what the function makes of its version. Otherwise callers that only ever reserve would replace each other's.
+   */
+  public EntryOptions<T> ifReserved(LongFunction<? extends T> value) { return with(copy -> copy.ifReserved = value); }
 
   SetRequest.Builder request(String key, T value, int compressAbove) {
     var request = SetRequest.newBuilder().setKey(Nodes.checked(key)).addAllTags(tags);

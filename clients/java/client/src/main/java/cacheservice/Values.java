@@ -26,7 +26,8 @@ final class Values {
       if (output.size() < bytes.length) return output.toByteString();
     }
     var plain = ByteString.copyFrom(bytes);
-    return plain.startsWith(COMPRESSED) || plain.startsWith(UNCHANGED) ? UNCHANGED.concat(plain) : plain;
+    boolean isAmbiguous = plain.startsWith(COMPRESSED) || plain.startsWith(UNCHANGED) || plain.equals(Reservation.PLACEHOLDER);
+    return isAmbiguous ? UNCHANGED.concat(plain) : plain;
   }
 
   static byte[] unwrap(ByteString stored) throws DataFormatException {
@@ -48,6 +49,7 @@ final class Values {
   static <T> Cached<T> decode(String key, GetOutcome outcome, ByteString stored, ValueCodec<T> codec) {
     if (outcome == GetOutcome.GET_OUTCOME_ABSENT) return new Cached<>(null, false);
     if (outcome != GetOutcome.GET_OUTCOME_HIT && outcome != GetOutcome.GET_OUTCOME_STALE) return null;
+    if (stored.equals(Reservation.PLACEHOLDER)) return null;
     try {
       return new Cached<>(codec.decode(unwrap(stored)), outcome == GetOutcome.GET_OUTCOME_STALE);
     } catch (Exception | LinkageError error) {

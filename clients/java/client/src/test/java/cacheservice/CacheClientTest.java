@@ -11,6 +11,7 @@ import java.time.Duration;
 import java.util.*;
 import java.util.concurrent.*;
 import java.util.concurrent.locks.LockSupport;
+import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import java.util.stream.IntStream;
 import org.junit.jupiter.api.*;
@@ -47,6 +48,32 @@ class CacheClientTest {
     assertEquals("Kettle", later.join());
     assertEquals("Kettle", client.get("product:42", ValueCodec.text()));
     cache.close();
+  }
+
+  @Test void aReservationStoresOnlyIfItsKeyIsUnchanged() {
+    List<Runnable> changes = List.of(
+        () -> client.delete(key), () -> client.invalidatePrefix(key), () -> client.set(key, "other", TEXT), this::assertLeaseHasEnded);
+    List<Supplier<Reservation>> ways = List.of(() -> client.reserveAsync(key).join(), () -> client.claim(key, TEXT).reserve().join());
+    for (var way : ways) {
+      for (var change : changes) {
+        client.delete(key);
+        var reservation = way.get();
+        change.run();
+        assertFalse(reservation.store("late", TEXT).join());
+        assertNotEquals("late", client.get(key, ValueCodec.text()));
+      }
+      client.delete(key);
+      var reservation = way.get();
+      assertEquals(Optional.empty(), client.lookup(key, ValueCodec.bytes()));
+      assertEquals("v" + reservation.version(), client.getOrLoad(key, TEXT.ifReserved(version -> "v" + version), () -> "loaded"));
+      assertTrue(reservation.store("late", TEXT).join());
+      assertEquals("late", client.get(key, ValueCodec.text()));
+    }
+  }
+
+  @Test void aValueThatLooksLikeAPlaceholderIsKept() {
+    client.set(key, Reservation.PLACEHOLDER.toByteArray(), EntryOptions.of(ValueCodec.bytes()));
+    assertArrayEquals(Reservation.PLACEHOLDER.toByteArray(), client.get(key, ValueCodec.bytes()));
   }
 
   @Test void anInterruptedLoaderEndsItsLeaseAndStoresNothing() {

@@ -1,0 +1,81 @@
+package cacheservice;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import cacheservice.v1.*;
+import com.google.protobuf.ByteString;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * The right to store a value later, such as after a commit, if its key has not changed by then. Unlike a lease, it makes
+ * nobody wait and holds no permit. It is the version of the key's entry. A key without one gets a placeholder, because a
+ * deletion would otherwise leave no trace. This client reads a placeholder as a miss, and others as an undecodable value.
+ *
+ * <p>The futures never fail. After an error the reservation is lost, and stores nothing.
+ */
+public final class Reservation {
+  public static final Reservation LOST = new Reservation(null, null, 0, false);
+  static final ByteString PLACEHOLDER = ByteString.fromHex("C143533F").concat(ByteString.copyFromUtf8("reserved"));
+  /** For so long, {@link EntryOptions#ifReserved} spares a placeholder. Its writer may have ended. */
+  static final double SPARED_SECONDS = 10;
+  private static final double TTL_SECONDS = 600;
+
+  private final CacheClient client;
+  private final String key;
+  private final long version;
+  private final boolean isVacant;
+
+  Reservation(CacheClient client, String key, long version, boolean isVacant) {
+    this.client = client;
+    this.key = key;
+    this.version = version;
+    this.isVacant = isVacant;
+  }
+
+  static CompletableFuture<Reservation> take(CacheClient client, String key) {
+    return client.read(key, false).thenCompose(entry -> switch (entry.getOutcome()) {
+      case GET_OUTCOME_HIT, GET_OUTCOME_STALE ->
+          completedFuture(new Reservation(client, key, entry.getVersion(), entry.getValue().equals(PLACEHOLDER)));
+      default -> client.set(placeholder(key).setIfAbsent(true)).thenApply(response -> of(client, key, response));
+    }).exceptionally(error -> lost(key, error));
+  }
+
+  static SetRequest.Builder placeholder(String key) { return SetRequest.newBuilder().setKey(key).setValue(PLACEHOLDER).setTtlSeconds(TTL_SECONDS); }
+
+  static Reservation of(CacheClient client, String key, SetResponse placed) {
+    return placed != null && placed.getOutcome() == SetOutcome.SET_OUTCOME_STORED ? new Reservation(client, key, placed.getVersion(), true) : LOST;
+  }
+
+  /** The version that the entry must keep, or 0 if the reservation is known to be lost. */
+  public long version() { return version; }
+
+  /** Whether the entry is a placeholder. */
+  public boolean isVacant() { return isVacant; }
+
+  /** Replaces the entry by a placeholder, so that nobody reads the old value. Use the result instead of this reservation. */
+  public CompletableFuture<Reservation> vacate() { return this == LOST ? completedFuture(LOST) : replace(placeholder(key)); }
+
+  /** The result says whether the value is known to be stored. */
+  public <T> CompletableFuture<Boolean> store(T value, EntryOptions<T> options) {
+    if (this == LOST) return completedFuture(false);
+    return completedFuture(value).thenCompose(same -> replace(options.request(key, value, client.compressAbove)))
+        .exceptionally(error -> lost(key, error)).thenApply(result -> result != LOST);
+  }
+
+  /** Removes the placeholder, if there is one and it has not been replaced. */
+  public CompletableFuture<Void> cancel() {
+    if (!isVacant || !client.isAvailable()) return completedFuture(null);
+    return client.delete(DeleteRequest.newBuilder().setKey(key).setIfVersion(version), client.nodes.timeout).handle((response, error) -> null);
+  }
+
+  private CompletableFuture<Reservation> replace(SetRequest.Builder entry) {
+    if (!client.isAvailable()) return completedFuture(LOST);
+    return client.set(entry.setIfVersion(version)).handle((response, error) -> error == null ? of(client, key, response) : lost(key, error));
+  }
+
+  private static Reservation lost(String key, Throwable thrown) {
+    var error = Nodes.unwrapped(thrown);
+    if (!Nodes.isTransient(error)) Log.warn("refused", key + " is not cached: " + error.getMessage());
+    return LOST;
+  }
+}
