@@ -7,11 +7,13 @@ import logging
 import math
 import os
 import pickle
+import re
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from dogpile.cache import CacheRegion
 from dogpile.cache.api import (
     NO_VALUE,
     BackendArguments,
@@ -21,6 +23,7 @@ from dogpile.cache.api import (
     KeyType,
     SerializedReturnType,
 )
+from dogpile.cache.exception import ValidationError
 
 from cacheservice.client import SyncClient, SyncLock
 from cacheservice.client.cluster.channel import Backoff
@@ -28,8 +31,18 @@ from cacheservice.client.loading.load import Load, enter_loads
 from cacheservice.client.locks import MAX_OUTAGE_SECONDS
 from cacheservice.client.spelling import shorten
 from cacheservice.client.sync.client import SyncClientHost
+from cacheservice.contrib import pickles
+from cacheservice.contrib.pickles import Format
 from cacheservice.contrib.shared_client import SharedClient
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, LockBusy, Overloaded, Unavailable
+from cacheservice.errors import (
+    CacheServiceError,
+    DeadlineExceeded,
+    LockBusy,
+    Overloaded,
+    Unavailable,
+    format_key,
+)
+from cacheservice.util.frames import locals_of
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1.cache_pb2 import LOCK_KIND_BEST_EFFORT
 
@@ -41,29 +54,71 @@ LOCK_TTL_SECONDS = 10.0
 _CLIENT_OPTIONS = inspect.signature(SyncClient).parameters.keys() - {"targets", "codec"}
 
 
-def unpickled(data: bytes) -> Any:
-    """Unpickles a value. Raises CantDeserializeException on failure, so that the region recreates it.
+_METADATA = re.compile(rb'\{"ct": [0-9]+(\.[0-9]+)?, "v": [1-9][0-9]*\}\|')
+"""What a region puts before a serialized value."""
 
-    That happens after a class was renamed, or if a newer version of Python wrote the value.
+
+class _Payload(bytes):
+    """A plain pickle, with the value that checking it has already produced."""
+
+    value: Any
+
+
+class _Checked(bytes):
+    """An unsigned entry. A region splits it with `partition`, and so gets the `_Payload`."""
+
+    payload: _Payload
+
+    def partition(self, separator: Any, /) -> tuple[bytes, bytes, bytes]:
+        head, bar, rest = super().partition(separator)
+        return head, bar, self.payload if rest == self.payload else rest
+
+
+def unpickled(data: bytes) -> Any:
+    """Unpickles a value that `get_serialized` has let through.
+
+    Raises CantDeserializeException on failure, so that the region recreates it. That happens after a class
+    was renamed, or if a newer version of Python wrote the value.
     """
     try:
-        return pickle.loads(data)
+        return data.value if type(data) is _Payload else pickle.loads(data)
     except Exception as error:
         raise_if_interrupted(error)
         _log.warning("treating an undecodable value as a miss: %r", error)
         raise CantDeserializeException from error
 
 
+def _format_of_region() -> Format:
+    """Returns the format of the region that is being configured, which tells its backend nothing."""
+    region = locals_of(CacheRegion.configure).get("self")
+    dumps = getattr(region, "_user_defined_serializer", None) or pickle.dumps
+    loads = getattr(region, "_user_defined_deserializer", None)
+    return pickles.format_of(dumps, loads) if loads else Format.PICKLE
+
+
+def _checked_secrets(secret: Any) -> list[str | bytes]:
+    secrets = list(secret) if isinstance(secret, list | tuple) else [secret]
+    if not (secrets and all(each and isinstance(each, str | bytes) for each in secrets)):
+        raise ValidationError(
+            "this region uses pickle, so the backend cacheservice needs the argument 'secret': a random text"
+            " that all processes of the application share, and with which they sign their pickles."
+            " Or give make_region another serializer and deserializer, such as JSON's"
+        )
+    return secrets
+
+
 class CacheServiceBackend(BytesBackend):
     """dogpile.cache in a cluster of cacheservice. Regions with the same options share a client.
 
         region = make_region().configure(
-            "cacheservice", expiration_time=60, arguments={"targets": "cache:7700", "ttl": 3_600}
+            "cacheservice", expiration_time=60, arguments={"targets": "cache:7700", "secret": SECRET}
         )
 
     Arguments are the options of `SyncClient`, and:
 
     - `targets`: HOST:PORT of one or several nodes, as a list or with commas ("localhost:7700").
+    - `secret`: signs pickles, so that nobody else can make the application run code. Of a list, the first
+      signs, and all are accepted. It is required unless the region has a serializer without pickle.
     - `ttl`: how long nodes keep a value, in seconds; by default as its namespace says. It should exceed the
       region's expiration_time, because dogpile serves the old value while a new one is made.
     - `namespace`: the beginning of all keys ("dogpile"). Nodes can have settings for it.
@@ -78,6 +133,8 @@ class CacheServiceBackend(BytesBackend):
     deserializer = staticmethod(unpickled)
 
     def __init__(self, arguments: BackendArguments) -> None:
+        self._format = _format_of_region()
+        self._secrets = [] if self._format is Format.DATA else _checked_secrets(arguments.get("secret"))
         options = {name: value for name, value in arguments.items() if name in _CLIENT_OPTIONS}
         options["raise_errors"] = arguments.get("raise_errors", False)
         self._shared = SharedClient.of(arguments.get("targets", "localhost:7700"), options)
@@ -90,20 +147,20 @@ class CacheServiceBackend(BytesBackend):
 
     def get_serialized(self, key: KeyType) -> SerializedReturnType:
         stored = self._cache_key(key)
-        found = self._shared.get(stored)
-        return NO_VALUE if found is None else found
+        return self._trusted(stored, self._shared.get(stored))
 
     def get_serialized_multi(self, keys: Iterable[KeyType]) -> Sequence[SerializedReturnType]:
         stored = list(map(self._cache_key, keys))
         found = self._shared.get_many(stored)
-        return [found.get(key, NO_VALUE) for key in stored]
+        return [self._trusted(key, found.get(key)) for key in stored]
 
     def set_serialized(self, key: KeyType, value: bytes) -> None:
         self.set_serialized_multi({key: value})
 
     def set_serialized_multi(self, mapping: Mapping[KeyType, bytes]) -> None:
         values = {self._cache_key(key): value for key, value in mapping.items()}
-        self._shared.set_many(values, self._ttl, self._cache_key(""))
+        signed = {key: self._signed(key, data) for key, data in values.items()}
+        self._shared.set_many(signed, self._ttl, self._cache_key(""))
 
     def delete(self, key: KeyType) -> None:
         self.delete_multi([key])
@@ -111,6 +168,33 @@ class CacheServiceBackend(BytesBackend):
     def delete_multi(self, keys: Iterable[KeyType]) -> None:
         stored = list(map(self._cache_key, keys))
         self._shared.delete_many(stored, self._cache_key(""))
+
+    def _signed(self, key: str, data: bytes) -> bytes:
+        if self._format is Format.DATA:
+            return data
+        head = _METADATA.match(data) if self._format is Format.PICKLE else None
+        is_plain = head is not None and pickles.is_plain(data[head.end() :])
+        return data if is_plain else pickles.sign(self._secrets[0], key, data)
+
+    def _trusted(self, key: str, data: bytes | None) -> SerializedReturnType:
+        """Returns an entry that the region may deserialize. Its proxies may change the bytes before."""
+        if data is None or self._format is Format.DATA:
+            return NO_VALUE if data is None else data
+        try:
+            if (
+                pickles.is_signed(data)
+                or self._format is not Format.PICKLE
+                or not (head := _METADATA.match(data))
+            ):
+                return pickles.verified(self._secrets, key, data)
+            checked = _Checked(data)
+            checked.payload = _Payload(plain := data[head.end() :])
+            checked.payload.value = pickles.load_plain(plain)
+        except Exception as error:
+            raise_if_interrupted(error)
+            _log.warning("treating the undecodable value of %s as a miss: %r", format_key(key), error)
+            return NO_VALUE
+        return checked
 
     def _cache_key(self, key: KeyType) -> str:
         return shorten(f"{self._namespace}:{key}")

@@ -32,7 +32,7 @@ targets = sys.argv[1:]
 Client(targets)
 cache = SyncClient(targets, timeout=10, near_cache=NearCache())
 django = CacheServiceCache(targets, {"OPTIONS": {"timeout": 10}})
-region = make_region().configure("cacheservice", arguments={"targets": targets, "timeout": 9})
+region = make_region().configure("cacheservice", arguments={"targets": targets, "timeout": 9, "secret": "s"})
 cache.cached("threads:{number}")(lambda number: b"v")
 assert threading.active_count() == 1
 assert sys.platform != "linux" or len(os.listdir("/proc/self/task")) == 1

@@ -265,7 +265,7 @@ async def with_django(cache: CacheServiceCache) -> None:
 
 
 def with_dogpile(backend: CacheServiceBackend) -> None:
-    region = make_region().configure("cacheservice", arguments={"targets": "cache:7700"})
+    region = make_region().configure("cacheservice", arguments={"targets": "cache:7700", "secret": "s"})
     region.get_or_create("a", lambda: 1)
     backend.set_serialized("a", b"1")
     backend.set_serialized_multi({"a": b"1"})

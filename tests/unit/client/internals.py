@@ -193,7 +193,9 @@ def attempt_lifetimes(multiplexer: Multiplexer) -> list[float]:
 
 def decode_with(django_cache: Any, data: bytes) -> object:
     """Decodes without a read, so that a signal can only arrive in the serializer."""
-    return django_cache._read(data, None)
+    from cacheservice.contrib import django_values, pickles
+
+    return django_cache._values.decode("k", pickles.sign(next(django_values._secrets()), "k", data), None)
 
 
 def renewed_loads(cache: Client[Any]) -> dict[Any, None]:

@@ -91,7 +91,7 @@ from dogpile.cache import make_region
 from cacheservice.contrib import dogpile
 
 dogpile.LOCK_TTL_SECONDS = 1
-arguments = {"targets": sys.argv[1], "timeout": 10, "namespace": "short"}
+arguments = {"targets": sys.argv[1], "timeout": 10, "secret": "s", "namespace": "short"}
 region = make_region().configure("cacheservice", arguments=arguments)
 assert region.backend.get_mutex("dies").acquire()
 print("done", flush=True)
@@ -114,7 +114,8 @@ FORKS = """
 import os, sys
 from dogpile.cache import make_region
 
-region = make_region().configure("cacheservice", arguments={"targets": sys.argv[1], "timeout": 10})
+arguments = {"targets": sys.argv[1], "timeout": 10, "secret": "s"}
+region = make_region().configure("cacheservice", arguments=arguments)
 mutex = region.backend.get_mutex("forks")
 assert mutex.acquire()
 child = os.fork()

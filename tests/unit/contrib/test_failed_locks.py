@@ -74,7 +74,9 @@ def test_a_release_that_is_given_up_is_an_error(
 async def test_dogpile_has_one_holder_when_a_node_leaves() -> None:
     async with LocalCluster(2) as cluster:
         first, second = (
-            make_region().configure("cacheservice", arguments={"targets": cluster.addresses, "timeout": each})
+            make_region().configure(
+                "cacheservice", arguments={"targets": cluster.addresses, "timeout": each, "secret": "s"}
+            )
             for each in (10, 9)
         )
         pairs: list[Any] = [
@@ -97,7 +99,9 @@ def test_a_minority_grants_only_the_lock_of_dogpile(monkeypatch: pytest.MonkeyPa
     ):
         [address] = cluster.addresses
         django = CacheServiceCache(address, {"OPTIONS": {"timeout": 60}})
-        region = make_region().configure("cacheservice", arguments={"targets": address, "timeout": 60})
+        region = make_region().configure(
+            "cacheservice", arguments={"targets": address, "timeout": 60, "secret": "s"}
+        )
         try:
             for lock in (client.lock("job", wait=0), django.lock("job", blocking_timeout=0)):
                 with pytest.raises(LockUnavailable, match="cacheservice forget"):

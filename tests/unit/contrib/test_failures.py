@@ -41,7 +41,7 @@ class Adapters:
         params = {"KEY_PREFIX": name, "OPTIONS": {"namespace": namespace, **options}}
         self.django = CacheServiceCache(address, params)
         arguments = {"targets": address, "namespace": self.scope, **options}
-        self.dogpile = make_region().configure("cacheservice", arguments=arguments)
+        self.dogpile = make_region().configure("cacheservice", arguments={**arguments, "secret": "s"})
         self.responses = ResponseCache(address, namespace=self.scope, **options)
 
 
