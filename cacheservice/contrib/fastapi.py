@@ -132,9 +132,8 @@ class ResponseCache:
 
         One request across all processes computes a missing response, while the others wait for it. For
         `stale` seconds more they get the old one meanwhile, and for `stale_if_error` seconds during an
-        outage, such as a timeout or the status 408, 429 or 5xx. If you pass `stale_if_error`, an unknown
-        exception counts as one too. Any other 4xx is never replaced. Middleware and dependencies run for
-        every request.
+        outage, such as a timeout or the status 408, 429 or 5xx. No other error is replaced. Middleware and
+        dependencies run for every request.
 
         Requests get the same response only if they agree in URL, headers and client address, except for
         `ignore_headers`. Requests with Authorization, Cookie or a request id bypass the cache.

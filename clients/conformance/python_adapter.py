@@ -27,7 +27,14 @@ class LoaderError(Exception):
 
 
 def _real_error(kind: str, text: str) -> Exception:
+    outer, _, cause = kind.partition("<")
+    if cause:
+        wrapper = _real_error(outer, text)
+        wrapper.__cause__ = _real_error(cause, text)
+        return wrapper
     name, _, code = kind.partition(":")
+    if name == "sql":  # As in psycopg, where many states have this class.
+        return type("OperationalError", (Exception,), {"sqlstate": code})(text)
     if name == "http":
         return HTTPError("http://origin/", int(code), text, Message(), None)
     if name == "grpc":

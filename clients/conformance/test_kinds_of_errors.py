@@ -1,4 +1,4 @@
-"""An old value answers an outage, and never replaces the application's own answer."""
+"""An old value answers an outage, and no other error."""
 
 from __future__ import annotations
 
@@ -22,12 +22,17 @@ pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 OUTAGES = [
     *("timeout", "connection", "http:408", "http:429", "http:500", "http:503"),
     *("grpc:UNAVAILABLE", "grpc:DEADLINE_EXCEEDED", "grpc:RESOURCE_EXHAUSTED"),
+    *("sql:40P01", "sql:55P03", "sql:57014", "http:503<sql:HY000"),
 ]
 ANSWERS = [
     *("no_rows", "http:400", "http:401", "http:403", "http:404", "http:410"),
     *("grpc:NOT_FOUND", "grpc:PERMISSION_DENIED", "grpc:UNAUTHENTICATED", "grpc:FAILED_PRECONDITION"),
+    *("sql:42501", "sql:P0001", "sql:45000", "http:503<sql:42501", "http:404<sql:57014"),
 ]
-OTHERS = ["", "grpc:UNKNOWN", "grpc:INTERNAL", "grpc:CANCELLED", "grpc:ABORTED", "grpc:DATA_LOSS"]
+OTHERS = [
+    *("", "grpc:UNKNOWN", "grpc:INTERNAL", "grpc:CANCELLED", "grpc:ABORTED", "grpc:DATA_LOSS"),
+    *("sql:55000", "http:503<sql:42601"),
+]
 OUTAGE, ANSWER, OTHER = OUTAGES[0], ANSWERS[0], OTHERS[0]
 OLD, ERROR = "the old value", "the loader's error"
 
@@ -86,13 +91,14 @@ async def test_an_answer_reaches_its_caller_and_ends_the_old_value(
         assert await fail(client, key + kind, OUTAGE) == ERROR, kind
 
 
-async def test_another_error_gets_the_old_value_only_if_the_call_asks_for_it(
+async def test_another_error_reaches_its_caller_and_leaves_the_old_value_for_an_outage(
     client: Adapter, raw: Client, key: str
 ) -> None:
     for kind in OTHERS:
         await expire(client, raw, key + kind)
         assert await fail(client, key + kind, kind) == ERROR, kind
-        assert await fail(client, key + kind, kind, stale_if_error_ms=HOUR_MS) == OLD, kind
+        assert await fail(client, key + kind, kind, stale_if_error_ms=HOUR_MS) == ERROR, kind
+        assert await fail(client, key + kind, OUTAGE) == OLD, kind
 
 
 @pytest.mark.parametrize(
@@ -214,11 +220,14 @@ async def test_a_paused_nested_load_has_the_kind_of_the_error_that_paused_it(
 async def test_the_applications_predicate_overrides_the_rule(adapter: Adapter, raw: Client, key: str) -> None:
     async with adapter.opened(*raw.nodes.targets, outage_text="is down", answer_text="is banned") as client:
         for number, (kind, text, result) in enumerate(
-            [(OTHER, "it is down", OLD), (ANSWER, "it is down", OLD), (OUTAGE, "no opinion", OLD)]
+            [
+                *((kind, "it is down", OLD) for kind in (OTHER, ANSWER, "sql:42501")),
+                (OUTAGE, "no opinion", OLD),
+            ]
         ):
             await expire(client, raw, f"{key}:{number}")
             assert await fail(client, f"{key}:{number}", kind, text) == result
-        for kind in (OUTAGE, OTHER):
+        for kind in (OUTAGE, OTHER, "sql:57014"):
             await expire(client, raw, key + kind)
             assert await fail(client, key + kind, kind, "he is banned", stale_if_error_ms=HOUR_MS) == ERROR
             assert await fail(client, key + kind, OUTAGE) == ERROR

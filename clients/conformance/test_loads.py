@@ -98,7 +98,7 @@ async def test_no_caller_waits_for_a_refresh_in_the_background(
 
 
 async def test_a_failed_load_falls_back_to_the_old_value(client: Adapter, raw: Client, key: str) -> None:
-    for outcome in ({"value": 1}, {"error": "no database"}):
+    for outcome in ({"value": 1}, {"error": "no database", "error_kind": "connection"}):
         await until_stored(raw, key, "MISS")
         call = client("get_or_load", key=key, ttl_ms=1, stale_if_error_ms=HOUR_MS)
         await client.finish_load(**outcome)

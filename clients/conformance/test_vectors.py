@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from cacheservice.client.loading.sql_states import kind_of_state
 from cacheservice.client.values.values import Values, decompress
-from clients.conformance.write_vectors import files, value_vectors
+from cacheservice.v1.cache_pb2 import ErrorKind
+from clients.conformance.write_vectors import error_vectors, files, value_vectors
 
 pytestmark = pytest.mark.e2e
 
@@ -21,3 +23,10 @@ def test_stored_values_are_read_or_refused() -> None:
         assert decompress(bytes.fromhex(vector["stored"])).hex() == vector["plain"]
     for vector in vectors["undecodable"]:
         assert not Values(None, 0).can_decode(bytes.fromhex(vector["stored"]))
+
+
+def test_the_codes_of_databases_have_their_kinds() -> None:
+    vectors = error_vectors()
+    for vector in (*vectors["sqlstates"], *vectors["mysql"]):
+        kind = kind_of_state(vector["state"], vector.get("number", 0))
+        assert (ErrorKind.Name(kind) if kind else "UNKNOWN").endswith(vector["kind"]), vector

@@ -11,6 +11,7 @@ from google.protobuf.json_format import MessageToDict
 
 from cacheservice import JsonCodec
 from cacheservice.client.cluster.placement import ring_of
+from cacheservice.client.loading import sql_states
 from cacheservice.client.loading.load import OVERDUE_SECONDS
 from cacheservice.client.values.values import COMPRESSED, UNCHANGED, compress
 from cacheservice.origin import Origin, share_of
@@ -163,6 +164,29 @@ def _story(name: str, steps: Steps, stated: int, clients: int) -> dict[str, Any]
     return {"name": name, "max_concurrent_loads": stated, "loading_clients": clients, "steps": results}
 
 
+def error_vectors() -> dict[str, list[Any]]:
+    """The kinds are spelled out, so that the Python client is tested against them too."""
+    states = {
+        "OUTAGE": "08000 08006 08S01 40001 40P01 53200 53300 57014 57P01 58030 25P04 55P03",
+        "ANSWER": "42501 02000 P0001 P0002 45000",
+        "OTHER": "02001 0A000 22012 23505 25P02 28P01 3D000 42601 42P01 54001 55000 55P02 P0003 XX000",
+        "UNKNOWN": "HY000 HYT00 S1000 72000 90067",
+    }
+    numbers = [
+        *(("HY000", number, "OUTAGE") for number in sql_states.OUTAGE_NUMBERS),
+        *(("42000", number, "ANSWER") for number in sql_states.ANSWER_NUMBERS),
+        *(("70100", 1969, "OUTAGE"), ("42000", 1226, "OUTAGE"), ("08S01", 1158, "OUTAGE")),
+        *(("45000", 30001, "ANSWER"), ("45000", 1205, "ANSWER")),
+        *(("HY000", 1364, "OTHER"), ("42S22", 1054, "OTHER"), ("28000", 1045, "OTHER")),
+    ]
+    return {
+        "sqlstates": [
+            {"state": state, "kind": kind} for kind, some in states.items() for state in some.split()
+        ],
+        "mysql": [{"state": state, "number": number, "kind": kind} for state, number, kind in numbers],
+    }
+
+
 def files() -> dict[Path, str]:
     """Returns the text of each file, with one vector per line."""
 
@@ -177,6 +201,7 @@ def files() -> dict[Path, str]:
         FOLDER / "ring.json": text(ring_vectors()),
         FOLDER / "values.json": text(value_vectors()),
         FOLDER / "origin.json": text(origin_vectors()),
+        FOLDER / "errors.json": text(error_vectors()),
         FOLDER / "keys.json": text(key_vectors()),
         FOLDER / "responses.json": text(response_vectors()),
     }

@@ -291,7 +291,7 @@ func TestOnlyAnOutageGetsTheOldValue(t *testing.T) {
 			{sql.ErrNoRows, 0, false, true},
 			{sql.ErrNoRows, time.Hour, false, true},
 			{os.ErrClosed, 0, false, false},
-			{os.ErrClosed, time.Hour, true, false},
+			{os.ErrClosed, time.Hour, false, false},
 		} {
 			for j, period := range []Option{Stale(time.Hour), StaleIfError(time.Hour)} {
 				key := fmt.Sprint(f.key, i, j)

@@ -39,12 +39,8 @@ var (
 		syscall.ECONNREFUSED, syscall.ECONNRESET, syscall.ECONNABORTED, syscall.EPIPE, syscall.EHOSTUNREACH, syscall.EHOSTDOWN,
 		syscall.ENETUNREACH, syscall.ENETDOWN, syscall.ENETRESET, io.ErrUnexpectedEOF, sql.ErrConnDone, sqldriver.ErrBadConn,
 	}
-	// These classes and codes are PostgreSQL's for connections, deadlocks, resources, timeouts, shutdowns and disks.
-	outageSQLStates = []string{"08", "40", "53", "55P03", "57", "58"}
-	// These are MySQL's and MariaDB's for the same.
-	outageMySQLNumbers = []int{1040, 1041, 1053, 1203, 1205, 1213, 1226, 1317, 1927, 1969, 2002, 2003, 2006, 2013, 3024, 4031}
-	// These have the SQLSTATE 02000, with which a procedure says that it has found no row.
-	noDataMySQLNumbers = []int{1329, 1643}
+	// These are parts of the codes with which AWS reports an overload under the status 400.
+	awsOutages = []string{"Throttl", "Throughput", "RequestLimitExceeded", "RequestTimeout", "TooManyRequests"}
 	// Nothing but their whole text identifies these results of errors.New.
 	sentinels = map[string]pb.ErrorKind{
 		"record not found":               answerError, // GORM
@@ -57,72 +53,95 @@ var (
 	}
 )
 
-// sqlError is an error of pgx or lib/pq.
-type sqlError interface {
-	error
-	SQLState() string
-}
-
 // failure returns the outcome of a loader that has failed.
 func (l load) failure(err error) (result outcome) {
 	defer func() {
-		if cause := recover(); cause != nil { // It may have been an answer, so even StaleIfError does not apply.
+		if cause := recover(); cause != nil {
 			result = outcome{err: err, kind: otherError}
 			l.cluster.log.Error("cacheservice: Config.IsOutage or a method of a loader's error panicked", "panic", cause)
 		}
 	}()
-	kind := l.isOutage.kindOf(err, maxWrapping)
-	if kind == otherError && l.options.staleIfError > 0 {
-		kind = outageError
-	}
-	return outcome{err: err, kind: kind}
+	return outcome{err: err, kind: l.isOutage.find(err, maxWrapping).kind}
 }
 
 // predicate is Config.IsOutage, and may be nil.
 type predicate func(error) (isOutage, ok bool)
 
-// kindOf returns the kind of the outermost error that is known. In a group, one answer decides, but only all outages do.
-func (p predicate) kindOf(err error, depth int) pb.ErrorKind {
+type finding struct {
+	kind pb.ErrorKind
+	// isFirm says that the kind is from the predicate or a database's code, and so outranks the errors that wrap it.
+	isFirm bool
+}
+
+// find follows docs/reference/loading.md#which-error-decides.
+func (p predicate) find(err error, depth int) finding {
 	if err == nil || depth == 0 {
-		return otherError
+		return finding{kind: otherError}
 	}
 	if p != nil {
 		if isOutage, ok := p(err); ok && isOutage {
-			return outageError
+			return finding{outageError, true}
 		} else if ok {
-			return answerError
+			return finding{answerError, true}
 		}
 	}
-	if kind := ownKind(err); kind != unknownError {
-		return kind
+	own, coded := ownKind(err), sqlKind(sqlStateOf(err))
+	if own == answerError {
+		return finding{kind: own}
+	}
+	if coded == outageError || coded == answerError {
+		return finding{coded, true}
+	}
+	inner := p.findInGroup(wrappedBy(err), depth-1)
+	switch {
+	case inner.isFirm:
+		return inner
+	case coded != unknownError:
+		return finding{coded, true}
+	}
+	return finding{kind: cmp.Or(own, inner.kind)}
+}
+
+// findInGroup lets one answer decide, but only all outages.
+func (p predicate) findInGroup(members []error, depth int) finding {
+	var findings []finding
+	has := map[pb.ErrorKind]bool{}
+	for _, member := range members {
+		found := p.find(member, depth)
+		findings, has[found.kind] = append(findings, found), true
+	}
+	kind := outageIf(has[outageError] && !has[otherError])
+	if has[answerError] {
+		kind = answerError
+	}
+	return finding{kind, slices.Contains(findings, finding{kind, true})}
+}
+
+func wrappedBy(err error) []error {
+	if name, _ := typeOf(err); name == "pgconn.ConnectError" {
+		// Its group also has the refusal of TLS, after which pgx has tried without.
+		if refusal, ok := errors.AsType[sqlError](err); ok {
+			return []error{refusal}
+		}
 	}
 	switch err := err.(type) {
 	case interface{ WrappedErrors() []error }: // The Unwrap of go-multierror hides them.
-		return p.kindOfGroup(err.WrappedErrors(), depth-1)
+		return err.WrappedErrors()
 	case interface{ Unwrap() error }:
-		return p.kindOf(err.Unwrap(), depth-1)
+		return []error{err.Unwrap()}
 	case interface{ Unwrap() []error }:
-		return p.kindOfGroup(err.Unwrap(), depth-1)
+		return err.Unwrap()
 	}
-	return otherError
+	return nil
 }
 
-func (p predicate) kindOfGroup(members []error, depth int) pb.ErrorKind {
-	var kinds []pb.ErrorKind
-	for _, member := range members {
-		kinds = append(kinds, p.kindOf(member, depth))
-	}
-	if slices.Contains(kinds, answerError) {
-		return answerError
-	}
-	return outageIf(len(kinds) > 0 && !slices.Contains(kinds, otherError))
-}
-
-// ownKind ignores the errors that err wraps.
+// ownKind ignores an SQLSTATE, and the kinds of the errors that err wraps.
 func ownKind(err error) pb.ErrorKind {
 	name, value := typeOf(err)
 	switch code := httpStatus(err, name, value); {
 	case code == http.StatusRequestTimeout, code == http.StatusTooManyRequests, code >= 500 && code < 600:
+		return outageError
+	case code >= 400 && code < 500 && isThrottled(err):
 		return outageError
 	case code >= 400 && code < 500:
 		return answerError
@@ -132,8 +151,6 @@ func ownKind(err error) pb.ErrorKind {
 		return outageIf(isOutage(e) || e.Is(ErrLoadFailed) && e.Metadata["error_kind"] != "OTHER")
 	case interface{ GRPCStatus() *status.Status }:
 		return grpcKind(e.GRPCStatus().Code())
-	case sqlError:
-		return sqlKind(e.SQLState())
 	case *net.DNSError:
 		return outageIf(!errors.Is(e, context.Canceled))
 	case *net.OpError:
@@ -158,15 +175,8 @@ func ownKind(err error) pb.ErrorKind {
 		if code, ok := connectCode(err); ok {
 			return grpcKind(code)
 		}
-	case name == "pgconn.ConnectError": // Its group also has the refusal of TLS, after which pgx has tried without.
-		if refusal, ok := errors.AsType[sqlError](err); ok {
-			return sqlKind(refusal.SQLState())
-		}
+	case name == "pgconn.ConnectError":
 		return outageIf(!errors.Is(err, context.Canceled))
-	case name == "mysql.MySQLError" && slices.Contains(noDataMySQLNumbers, number(value, "Number")):
-		return answerError
-	case name == "mysql.MySQLError":
-		return outageIf(slices.Contains(outageMySQLNumbers, number(value, "Number")))
 	case name == "errors.errorString":
 		return sentinels[err.Error()]
 	}
@@ -197,11 +207,20 @@ func grpcKind(code codes.Code) pb.ErrorKind {
 	return otherError
 }
 
-func sqlKind(state string) pb.ErrorKind {
-	if state == "02000" || state == "P0002" { // No data.
-		return answerError
+// isThrottled finds the code of version 2 of AWS's SDK, which is on a wrapped error, or that of version 1.
+func isThrottled(err error) bool {
+	var code string
+	if e, ok := err.(interface{ Code() string }); ok {
+		code = e.Code()
 	}
-	return outageIf(slices.ContainsFunc(outageSQLStates, func(prefix string) bool { return strings.HasPrefix(state, prefix) }))
+	for range maxWrapping {
+		if e, ok := err.(interface{ ErrorCode() string }); ok {
+			code = e.ErrorCode()
+			break
+		}
+		err = errors.Unwrap(err)
+	}
+	return slices.ContainsFunc(awsOutages, func(part string) bool { return strings.Contains(code, part) })
 }
 
 // httpStatus returns the status that the error carries, or 0.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	sqldriver "database/sql/driver"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -11,6 +12,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -61,6 +63,12 @@ type noSuchUser struct{ error }
 
 func (noSuchUser) Is(target error) bool { return target == sql.ErrNoRows }
 
+// withCode is like the errors of AWS.
+type withCode string
+
+func (e withCode) Error() string     { return string(e) }
+func (e withCode) ErrorCode() string { return string(e) }
+
 type endless struct{ error }
 
 func (e endless) Unwrap() error { return e }
@@ -76,15 +84,16 @@ func TestKindsOfErrors(t *testing.T) {
 			status.Error(codes.Unavailable, ""), status.Error(codes.ResourceExhausted, ""),
 			ErrOriginBusy, ErrLoadFailed, ErrUnavailable, ErrOverloaded, errors.Join(timeout, ErrOriginBusy),
 			withResponse{plain, &http.Response{StatusCode: 503}}, multiError{timeout, sql.ErrConnDone},
+			withStatus{fmt.Errorf("GetItem: %w", withCode("ThrottlingException")), 400},
 		},
 		answerError: {
 			sql.ErrNoRows, errors.New("record not found"), withSQLState("P0002"), withStatus{timeout, 404}, &withField{plain, 403},
 			status.Error(codes.NotFound, ""), status.Error(codes.PermissionDenied, ""), errors.Join(timeout, plain, sql.ErrNoRows),
 			&url.Error{Err: &withResponse{plain, &http.Response{StatusCode: 401}}}, &withLongField{plain, 404},
-			multiError{sql.ErrNoRows, sql.ErrTxDone}, noSuchUser{plain},
+			multiError{sql.ErrNoRows, sql.ErrTxDone}, noSuchUser{plain}, withStatus{withCode("ValidationException"), 400},
 		},
 		otherError: {
-			plain, context.Canceled, io.EOF, os.ErrNotExist, syscall.EACCES, withSQLState("42501"), withStatus{plain, 302},
+			plain, context.Canceled, io.EOF, os.ErrNotExist, syscall.EACCES, withSQLState("42601"), withStatus{plain, 302},
 			&net.DNSError{UnwrapErr: context.Canceled}, &net.OpError{Err: context.Canceled}, &url.Error{Err: plain},
 			status.Error(codes.Internal, ""), status.Error(codes.Canceled, ""), ErrPermissionDenied, ErrCacheMiss,
 			errors.Join(timeout, plain), KeyErrors{}, fmt.Errorf("only its text: %v", timeout), endless{plain},
@@ -92,9 +101,26 @@ func TestKindsOfErrors(t *testing.T) {
 		},
 	} {
 		for _, err := range list {
-			if got := predicate(nil).kindOf(fmt.Errorf("wrapped: %w", err), maxWrapping); got != want {
+			if got := predicate(nil).find(fmt.Errorf("wrapped: %w", err), maxWrapping).kind; got != want {
 				t.Errorf("%#v is %v, want %v", err, got, want)
 			}
+		}
+	}
+}
+
+func TestErrorVectors(t *testing.T) {
+	type vector struct {
+		State, Kind string
+		Number      int
+	}
+	var vectors struct{ SQLStates, MySQL []vector }
+	text, err := os.ReadFile("../conformance/vectors/errors.json")
+	if err := errors.Join(err, json.Unmarshal(text, &vectors)); err != nil || len(vectors.SQLStates) == 0 || len(vectors.MySQL) == 0 {
+		t.Fatal("no vectors:", err)
+	}
+	for _, v := range append(vectors.SQLStates, vectors.MySQL...) {
+		if got := sqlKind(v.State, v.Number); !strings.HasSuffix(got.String(), strings.Replace(v.Kind, "UNKNOWN", "UNSPECIFIED", 1)) {
+			t.Errorf("%v is %v", v, got)
 		}
 	}
 }

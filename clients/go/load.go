@@ -77,7 +77,7 @@ type recentlyChanged struct{}
 //
 // A loader's error goes only to its own caller. An outage, such as a timeout, a lost connection or HTTP 503, is replaced
 // by an old value if there is one. The application's answer, such as sql.ErrNoRows or HTTP 403, never is, and ends that
-// value's stale periods. Any other error gets a stale value only if the call has [StaleIfError]. Config.IsOutage
+// value's stale periods. No other error gets an expired value either. Config.IsOutage
 // overrides this. After two slow failures in a row that are no answers, the other callers get [ErrLoadFailed]. A wait for
 // others ends after Config.LoadTimeout.
 func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], options ...Option) (value T, err error) {

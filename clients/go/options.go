@@ -32,8 +32,7 @@ func TTL(d time.Duration) Option { return func(o *options) { o.ttl, o.hasTTL = d
 // Stale is the time after the TTL during which the entry is still served, while GetOrLoad refreshes it.
 func Stale(d time.Duration) Option { return func(o *options) { o.stale = d } }
 
-// StaleIfError is the time after the TTL during which GetOrLoad returns the old value during an outage. Unlike the
-// namespace's setting, it also covers every other error that is not the application's answer.
+// StaleIfError is the time after the TTL during which GetOrLoad returns the old value during an outage.
 func StaleIfError(d time.Duration) Option { return func(o *options) { o.staleIfError = d } }
 
 // AbsentTTL is the time for which GetOrLoad caches that the loader returned [ErrNotFound].

@@ -67,6 +67,29 @@ def of_mysql(number: int, state: str) -> Exception:
     return error
 
 
+def of_sqlite(query: str) -> Exception:
+    with closing(sqlite3.connect(":memory:")) as database, pytest.raises(sqlite3.OperationalError) as raised:
+        database.execute(query)
+    return raised.value
+
+
+def named(package: str, name: str, base: type[Exception] = Exception) -> type[Exception]:
+    """Returns a class like one of a library that is not installed."""
+    return type(name, (base,), {"__module__": f"{package}.exceptions"})
+
+
+def of_postgres(state: str) -> Exception:
+    error = named("asyncpg", "PostgresError")()
+    vars(error)["sqlstate"] = state
+    return error
+
+
+TortoiseOperationalError = named("tortoise", "OperationalError", named("tortoise", "BaseORMException"))
+ValkeyConnectionError = named("valkey", "ConnectionError")
+AsyncpgInterfaceError = named("asyncpg", "InterfaceError")
+FAILED_ROLLBACK = "cannot call Transaction.__aexit__(): the underlying connection is closed"
+
+
 def its_own_cause() -> Exception:
     error = ValueError()
     return caused(error, error)
@@ -93,6 +116,11 @@ KINDS: dict[int, list[BaseException]] = {
         caused(django.db.InterfaceError(), psycopg2.InterfaceError("connection already closed")),
         sqlalchemy.exc.TimeoutError(),
         redis.BusyLoadingError(),
+        ValkeyConnectionError(),
+        caused(django.db.InternalError(), of_postgres("25P04")),
+        TortoiseOperationalError(of_postgres("57014")),
+        AsyncpgInterfaceError(FAILED_ROLLBACK),
+        during(AsyncpgInterfaceError(FAILED_ROLLBACK), of_postgres("08003")),
         *map(of_httpx, (408, 429, 500)),
         of_requests(503),
         HTTPException(502),
@@ -106,6 +134,14 @@ KINDS: dict[int, list[BaseException]] = {
         sqlalchemy.exc.NoResultFound(),
         of_mysql(1643, "02000"),
         django.db.OperationalError(1329, "No data"),
+        pymysql.OperationalError(1142, "SELECT command denied"),
+        wrapped_by_sqlalchemy(pymysql.OperationalError(1142, "SELECT command denied")),
+        of_mysql(30001, "45000"),
+        wrapped_by_sqlalchemy(of_mysql(30001, "45000")),
+        caused(django.db.OperationalError(30001, "text"), of_mysql(30001, "45000")),
+        caused(django.db.OperationalError(), of_postgres("42501")),
+        caused(django.http.Http404(), of_postgres("57014")),
+        named("tortoise", "DoesNotExist", TortoiseOperationalError)(),
         of_httpx(401),
         of_requests(404),
         HTTPException(403),
@@ -121,11 +157,12 @@ KINDS: dict[int, list[BaseException]] = {
         errors.RecursiveLoad(""),
         psycopg2.errors.InsufficientPrivilege(),
         psycopg2.InterfaceError("cursor already closed"),
-        pymysql.OperationalError(1142, "SELECT command denied"),
-        wrapped_by_sqlalchemy(pymysql.OperationalError(1142, "SELECT command denied")),
-        of_mysql(30001, "45000"),
-        wrapped_by_sqlalchemy(of_mysql(30001, "45000")),
-        caused(django.db.OperationalError(30001, "text"), of_mysql(30001, "45000")),
+        of_mysql(1054, "42S22"),
+        caused(django.db.OperationalError(), of_postgres("55000")),
+        named("tortoise", "IntegrityError", TortoiseOperationalError)(),
+        named("valkey", "AuthenticationError", ValkeyConnectionError)(),
+        during(AsyncpgInterfaceError(FAILED_ROLLBACK), KeyError()),
+        of_sqlite("SELECT * FROM missing"),
         django.db.IntegrityError(),
         redis.AuthenticationError(),
         requests.exceptions.MissingSchema(),
@@ -177,3 +214,13 @@ def test_the_predicate_sees_causes_and_members() -> None:
         return False if isinstance(error, KeyError) else None
 
     assert error_kind(ExceptionGroup("", [caused(ValueError(), KeyError())]), is_outage) == ANSWER
+    assert error_kind(caused(TimeoutError(), KeyError()), is_outage) == ANSWER
+
+
+@pytest.mark.parametrize(
+    ("state", "status", "kind"), [("42501", 503, ANSWER), ("42601", 500, OTHER), ("57014", 404, ANSWER)]
+)
+def test_a_state_outranks_the_status_of_a_response_unless_that_is_an_answer(
+    state: str, status: int, kind: int
+) -> None:
+    assert error_kind(of_postgres(state), None, status=status) == kind

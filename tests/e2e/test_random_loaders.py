@@ -59,7 +59,7 @@ class Application:
         self.may_end = asyncio.Event()
 
     async def call(self, call: Call, name: object) -> None:
-        """Raises KeyError(name) if the call's own loader does."""
+        """Raises an error with the `name` if the call's own loader does."""
         cache, loop, least = self.clients[call.client], asyncio.get_running_loop(), self.invalidated.copy()
         keys = self.keys[call.key :] if call.is_batch and "nest" not in call.steps else [self.keys[call.key]]
         options: dict[str, Any] = {
@@ -95,7 +95,7 @@ class Application:
             else:
                 await cache.get("elsewhere")
         if call.ending == "raise":
-            raise KeyError(name)
+            raise (ConnectionError if call.allows_stale else KeyError)(name)
         return found
 
 
@@ -134,7 +134,7 @@ def test_every_call_ends_with_an_outcome_that_it_has_asked_for(
             )
             application.may_end.set()
             for name, error in enumerate(await asyncio.gather(*tasks, return_exceptions=True)):
-                is_own = isinstance(error, KeyError) and error.args == (name,)
+                is_own = isinstance(error, KeyError | ConnectionError) and error.args == (name,)
                 is_paused = isinstance(error, LoadFailed) and namespace == "slow"
                 is_late = isinstance(error, DeadlineExceeded) and "still being loaded" in error.message
                 if error is not None and not (is_own or is_paused or (is_late and may_hang)):

@@ -9,8 +9,9 @@ from __future__ import annotations
 import errno
 import logging
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
+from cacheservice.client.loading.sql_states import kind_of_state, state_of
 from cacheservice.errors import DeadlineExceeded, LoadFailed, Overloaded, Unavailable
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import cache_pb2 as pb
@@ -39,9 +40,11 @@ _OUTAGE_CLASSES: Final = {
     "pymysql": ("InterfaceError",),
     "MySQLdb": ("InterfaceError",),
     "mysql": ("PoolError",),
+    "mariadb": ("PoolError",),
     "sqlalchemy": ("TimeoutError", "DisconnectionError"),
     "pymongo": ("ConnectionFailure", "ExecutionTimeout", "WTimeoutError"),
     "redis": ("ConnectionError", "TimeoutError", "ClusterDownError"),
+    "valkey": ("ConnectionError", "TimeoutError", "ClusterDownError"),
     "elastic_transport": ("ConnectionError", "ConnectionTimeout"),
     "requests": ("ConnectionError", "Timeout", "ChunkedEncodingError", "RetryError"),
     "urllib3": ("TimeoutError", "ProtocolError", "EmptyPoolError"),
@@ -52,16 +55,19 @@ _OUTAGE_CLASSES: Final = {
 _ANSWER_CLASSES: Final = {
     "django": ("Http404", "PermissionDenied", "ObjectDoesNotExist", "BadRequest", "SuspiciousOperation"),
     "sqlalchemy": ("NoResultFound",),
-    "peewee": ("DoesNotExist",),
+    "tortoise": ("ObjectDoesNotExistError",),
+    "ormar": ("NoMatch",),
+    "pony": ("ObjectNotFound",),
 }
-_OTHER_CLASSES: Final = {
-    "builtins": ("PermissionError",),
-    "redis": ("AuthenticationError", "AuthorizationError"),
-}
-"""Refusals that would otherwise count as outages, by their base class or their cause."""
+_REFUSALS: Final = frozenset(
+    f"{package}.{name}"
+    for package in ("redis", "valkey")
+    for name in ("AuthenticationError", "AuthorizationError")
+) | {"builtins.PermissionError"}
+"""They are OTHER, but would count as outages by their base class or their cause."""
 _CLASSES: Final = {
     f"{package}.{name}": kind
-    for kind, table in ((OUTAGE, _OUTAGE_CLASSES), (ANSWER, _ANSWER_CLASSES), (OTHER, _OTHER_CLASSES))
+    for kind, table in ((OUTAGE, _OUTAGE_CLASSES), (ANSWER, _ANSWER_CLASSES))
     for package, names in table.items()
     for name in names
 }
@@ -70,35 +76,33 @@ _CLASSES: Final = {
 _NETWORK_ERRNOS: Final = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH)
 _GRPC_OUTAGES: Final = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
 _GRPC_OTHERS: Final = ("OK", "UNKNOWN", "INTERNAL", "CANCELLED", "ABORTED", "DATA_LOSS")
-_SQLSTATE_OUTAGES: Final = ("08", "40", "53", "55P03", "57", "58")
-"""Lost connections, rollbacks, exhausted resources, lock timeouts, cancellations and failures of I/O."""
-_SQLSTATE_NO_ROWS: Final = ("02000", "P0002")
-_MYSQL_OUTAGES: Final = (1040, 1205, 2002, 2003, 2005, 2006, 2013, 3024)
-"""Connector/Python raises these as other errors than OperationalError."""
-_MYSQL_REFUSALS: Final = (1044, 1142, 1143, 1227, 1370, 1644)
-"""Missing privileges, and a procedure's SIGNAL. MySQL's drivers raise them as OperationalError."""
-_MYSQL_NO_ROWS: Final = (1329, 1643)
-_SQLSTATE_SIGNALLED: Final = "45000"
-"""That of a procedure's SIGNAL, which may choose any number."""
+_LOST_CONNECTIONS: Final = {
+    "psycopg2.InterfaceError": ("connection already closed",),
+    "asyncpg.InterfaceError": ("connection is closed",),
+    "pg8000.InterfaceError": ("connection is closed", "network error"),
+}
+"""Only the end of its text tells such an error from a misuse of the driver."""
 _AWS_OUTAGES: Final = ("Throttl", "Throughput", "RequestLimitExceeded", "RequestTimeout", "TooManyRequests")
 """Parts of the codes with which AWS reports an overload under status 400."""
 
 
-def error_kind(
-    error: BaseException, is_outage: IsOutage | None, *, wants_old_value: bool = False, status: int = 0
-) -> ErrorKind:
+class _Finding(NamedTuple):
+    kind: ErrorKind
+    is_firm: bool = False
+    """Whether it is from the predicate or a database's code, and so outranks the errors that wrap it."""
+
+
+def error_kind(error: BaseException, is_outage: IsOutage | None, *, status: int = 0) -> ErrorKind:
     """Returns the kind of a loader's error.
 
-    `wants_old_value` says that the call has passed `stale_if_error`, which makes an outage of OTHER. `status`
-    is that of the HTTP response into which the application has turned the error, if it has.
+    `status` is that of the HTTP response into which the application has turned the error, if it has.
     """
     try:
-        kind = _kind(error, is_outage, MAX_DEPTH, _of_http_status(status))
+        return _find(error, is_outage, MAX_DEPTH, _of_http_status(status)).kind
     except Exception as failure:
         raise_if_interrupted(failure)
         _log.exception("could not tell whether a loader's %s is an outage", type(error).__name__)
-        return OTHER  # Even with `wants_old_value`: it may have been an answer.
-    return OUTAGE if kind == OTHER and wants_old_value else kind
+        return OTHER
 
 
 def may_replace(kind: ErrorKind, is_stale: bool) -> bool:
@@ -106,40 +110,72 @@ def may_replace(kind: ErrorKind, is_stale: bool) -> bool:
     return kind == OUTAGE or (kind == OTHER and not is_stale)
 
 
-def _kind(
+def _find(
     error: BaseException, is_outage: IsOutage | None, depth: int, reported: ErrorKind | None = None
-) -> ErrorKind:
-    """The outermost error that is recognized decides. A `reported` kind yields only to an answer."""
+) -> _Finding:
+    """Follows docs/reference/loading.md#which-error-decides. `reported` is like an error around this one."""
     if is_outage is not None and (verdict := is_outage(error)) is not None:
-        return OUTAGE if verdict else ANSWER
-    kind = _recognize(error)
-    if kind is None:
-        kinds = {_kind(each, is_outage, depth - 1) for each in _wrapped(error)} if depth else set()
-        kind = ANSWER if ANSWER in kinds else OUTAGE if kinds == {OUTAGE} else OTHER
-    return kind if reported is None or kind == ANSWER else reported
+        return _Finding(OUTAGE if verdict else ANSWER, True)
+    names = _names(error)
+    own = _recognize(error, names)
+    if ANSWER in (reported, own):
+        return _Finding(ANSWER)
+    if not _REFUSALS.isdisjoint(names):
+        return _Finding(OTHER)
+    coded = kind_of_state(*state_of(error, names))
+    if coded is not None and coded != OTHER:
+        return _Finding(coded, True)
+    inner = _combine([_find(each, is_outage, depth - 1) for each in _wrapped(error, names)] if depth else [])
+    if inner.is_firm:
+        return inner
+    if coded is not None:
+        return _Finding(coded, True)
+    kind = own or inner.kind
+    return _Finding(kind if kind == ANSWER else reported or kind)
 
 
-def _wrapped(error: BaseException) -> tuple[BaseException, ...]:
-    """Not `__context__`: an error that is raised while a timeout is handled need not be about it."""
+def _combine(members: list[_Finding]) -> _Finding:
+    """One answer decides, but only all outages do."""
+    kinds = {each.kind for each in members}
+    kind = ANSWER if ANSWER in kinds else OUTAGE if kinds == {OUTAGE} else OTHER
+    return _Finding(kind, _Finding(kind, True) in members)
+
+
+def _wrapped(error: BaseException, names: list[str]) -> tuple[BaseException, ...]:
+    """Usually not `__context__`: an error that is raised while a timeout is handled need not be about it."""
     if isinstance(error, BaseExceptionGroup):
         return error.exceptions
-    inner = error.__cause__
-    if inner is None and "urllib.URLError" in _names(error):
+    inner: object = error.__cause__ or getattr(error, "orig", None)  # SQLAlchemy and peewee.
+    if inner is None and "urllib.URLError" in names:
         inner = getattr(error, "reason", None)
+    elif inner is None and "tortoise.BaseORMException" in names:
+        inner = next(iter(error.args), None)
+    elif inner is None and _is_failed_rollback(error, names):
+        inner = error.__context__
     return (inner,) if isinstance(inner, BaseException) else ()
+
+
+def _is_failed_rollback(error: BaseException, names: list[str]) -> bool:
+    """Whether asyncpg has hidden the error that ended a transaction, because its connection is gone."""
+    is_of_transaction = "asyncpg.InterfaceError" in names and str(error).startswith(
+        "cannot call Transaction."
+    )
+    return is_of_transaction and error.__context__ is not None
 
 
 def _names(error: BaseException) -> list[str]:
     return [f"{each.__module__.partition('.')[0]}.{each.__name__}" for each in type(error).__mro__]
 
 
-def _recognize(error: BaseException) -> ErrorKind | None:
+def _recognize(error: BaseException, names: list[str]) -> ErrorKind | None:
+    """Ignores the error's SQLSTATE, and the errors that it wraps."""
     if isinstance(error, LoadFailed | Unavailable | DeadlineExceeded | Overloaded):
         return OTHER if error.metadata.get("error_kind") == "OTHER" else OUTAGE
-    names = _names(error)
     for name in names:
         if name in _CLASSES:
             return _CLASSES[name]
+        if name.endswith(".DoesNotExist"):  # The name in most ORMs.
+            return ANSWER
     return (
         _of_grpc(error, names) or _of_http(error, names) or _of_database(error, names) or _of_network(error)
     )
@@ -184,20 +220,14 @@ def _of_http_status(status: object) -> ErrorKind | None:
 def _of_database(error: Any, names: list[str]) -> ErrorKind | None:
     if getattr(error, "connection_invalidated", False):  # SQLAlchemy has recognized a lost connection.
         return OUTAGE
+    if "tortoise.OperationalError" in names:  # The base of most of its errors, whatever their cause.
+        return None
     if any(name.endswith(".OperationalError") for name in names):  # PEP 249.
-        original = getattr(error, "orig", None) or error
-        number = next(iter(getattr(original, "args", ())), None)
-        states = [getattr(each, "sqlstate", None) for each in (original, error.__cause__)]
-        if number in _MYSQL_NO_ROWS:
-            return ANSWER
-        return OTHER if number in _MYSQL_REFUSALS or _SQLSTATE_SIGNALLED in states else OUTAGE
-    if "mysql.Error" in names and error.errno in _MYSQL_OUTAGES:
         return OUTAGE
-    if "psycopg2.InterfaceError" in names or "asyncpg.InterfaceError" in names:
-        # The second query after a lost connection. Only the text tells it from a misuse of the driver.
-        return OUTAGE if str(error) in ("connection already closed", "connection is closed") else None
-    state = str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None))
-    return OUTAGE if state.startswith(_SQLSTATE_OUTAGES) else ANSWER if state in _SQLSTATE_NO_ROWS else None
+    endings = _LOST_CONNECTIONS.get(names[0], ())
+    return (
+        OUTAGE if endings and str(error).endswith(endings) and not _is_failed_rollback(error, names) else None
+    )
 
 
 def _of_network(error: BaseException) -> ErrorKind | None:

@@ -94,8 +94,7 @@ class _Lookup:
     """What the endpoint has raised, which a handler of the application may turn into a response."""
 
     def kind_of(self, error: Exception, status: int = 0) -> ErrorKind:
-        wants_old_value = self.options.stale_if_error_ms > 0
-        return error_kind(error, self.policy.cache.is_outage, wants_old_value=wants_old_value, status=status)
+        return error_kind(error, self.policy.cache.is_outage, status=status)
 
     @property
     def takes_dependency_headers(self) -> bool:

@@ -224,7 +224,7 @@ async def test_a_waiting_caller_does_not_get_anothers_answer(
 
 
 @both_ways
-@pytest.mark.parametrize("code", [StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.INTERNAL])
+@pytest.mark.parametrize("code", [StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED])
 async def test_an_outage_gets_the_old_response(
     server: Server, origin: Origin, raw: Client, item: str, way: int, code: StatusCode
 ) -> None:
@@ -233,6 +233,17 @@ async def test_an_outage_gets_the_old_response(
     result = await origin.play(server("Price", id=item), "down", code, way=way, trailers={"b": "2"})
     assert seen(result) == ("OK", "10", "fwd=stale")
     assert "b" not in result.trailers
+
+
+@pytest.mark.parametrize(
+    ("code", "way"), [(StatusCode.INTERNAL, pb.Ending.WAY_ABORT), (StatusCode.UNKNOWN, pb.Ending.WAY_THROW)]
+)
+async def test_a_bug_does_not_get_the_old_response(
+    server: Server, origin: Origin, raw: Client, item: str, way: int, code: StatusCode
+) -> None:
+    await origin.play(server("Price", id=item), "10")
+    await expire(raw, f"price:{item}")
+    assert (await origin.play(server("Price", id=item), "a bug", code, way=way)).code is code
 
 
 @both_ways

@@ -120,8 +120,8 @@ export class Cache<T = unknown> {
    * A {@link Loader} that is cut short must throw, because a fallback may be cached.
    *
    * If the loader throws, an old value replaces an outage, such as a timeout, a lost connection or HTTP 503. It never
-   * replaces the application's answer, such as "no rows" or HTTP 403. Any other error gets a stale value only if the
-   * call has `staleIfErrorMs`. The client's option `isOutage` overrides this.
+   * replaces the application's answer, such as "no rows" or HTTP 403. No other error gets an expired value either.
+   * The client's option `isOutage` overrides this.
    *
    * Rejects with its own loader's error, with a LoadFailedError after two slow failures of others, or after `waitMs`
    * with a DeadlineExceededError, or an OriginBusyError if its load is queued.

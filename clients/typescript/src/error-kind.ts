@@ -5,6 +5,7 @@ import { status as Code } from "@grpc/grpc-js";
 import { invalid } from "./checks.js";
 import { CacheError, LoadFailedError } from "./errors.js";
 import { ErrorKind } from "./generated/cacheservice/v1/cache.js";
+import { sqlKind } from "./sql-state.js";
 import { isOutage } from "./status.js";
 
 const { OUTAGE, ANSWER, OTHER } = ErrorKind;
@@ -42,6 +43,8 @@ const BY_CODE = kinds(
       "CONNECTION_CLOSED",
       "CONNECT_TIMEOUT",
     ],
+    // MariaDB
+    ...["ER_GET_CONNECTION_TIMEOUT", "ER_CONNECTION_TIMEOUT", "ER_SOCKET_UNEXPECTED_CLOSE", "ER_SOCKET_TIMEOUT"],
     // Prisma
     ...["P1001", "P1002", "P1008", "P1017", "P2024", "P2034", "P2037"],
     ...["DatabaseNotReachable", "ConnectionClosed", "SocketTimeout", "TooManyConnections"],
@@ -79,35 +82,44 @@ const BY_MESSAGE = kinds(
 /** The `digest` of what `notFound`, `forbidden`, `unauthorized` and `redirect` throw in Next.js. */
 const NEXT_ANSWERS = /^NEXT_(HTTP_ERROR_FALLBACK|NOT_FOUND|REDIRECT)/;
 
-/** PostgreSQL's classes and codes for connections, deadlocks, resources, timeouts, shutdowns and disks. */
-const OUTAGE_SQL_STATES = /^(08|40|53|55P03|57|58)/;
-/** MySQL's and MariaDB's numbers for the same. */
-const OUTAGE_MYSQL_NUMBERS = [1040, 1041, 1053, 1203, 1205, 1213, 1226, 1317, 1927, 1969, 2006, 2013, 3024, 4031];
-/** MongoDB's for timeouts, shutdowns and elections. */
+/** The codes with which AWS reports an overload under the status 400. */
+const AWS_OUTAGES = /Throttl|Throughput|RequestLimitExceeded|RequestTimeout|TooManyRequests/;
+/** MongoDB's codes for timeouts, shutdowns and elections. */
 const OUTAGE_MONGO_CODES = [6, 7, 50, 89, 91, 189, 262, 9001, 10107, 11600, 11602, 13435, 13436];
 
 export type Predicate = (error: unknown) => boolean | undefined;
 
-/**
- * Returns the kind of the outermost error that is known. In a group, one answer decides, but only all outages do.
- * Throws if the application's predicate or a getter does.
- */
-export function kindOf(thrown: unknown, predicate?: Predicate): ErrorKind {
-  let left = MAX_ERRORS; // Causes may form a cycle.
-  const visit = (error: unknown): ErrorKind => {
-    if (left-- <= 0) return OTHER;
-    const stated: unknown = predicate?.(error);
-    if (typeof stated === "boolean") return stated ? OUTAGE : ANSWER;
-    if (stated instanceof Promise) stated.catch(() => {}); // Or else its rejection would end the process.
-    if (stated !== undefined && stated !== null) throw invalid("its result", "a boolean or undefined", typeof stated);
-    if (typeof error !== "object" || !error) return OTHER;
-    return ownKind(error) ?? combine(wrappedBy(error).map(visit));
-  };
-  return visit(thrown);
+interface Finding {
+  kind: ErrorKind;
+  /** Whether it is from the predicate or a database's code, and so outranks the errors that wrap it. */
+  isFirm?: boolean;
 }
 
-function combine(members: ErrorKind[]): ErrorKind {
-  return members.includes(ANSWER) ? ANSWER : outageIf(members.length > 0 && !members.includes(OTHER));
+/** Follows docs/reference/loading.md#which-error-decides. Throws if the application's predicate or a getter does. */
+export function kindOf(thrown: unknown, predicate?: Predicate): ErrorKind {
+  let left = MAX_ERRORS; // Causes may form a cycle.
+  const find = (error: unknown): Finding => {
+    if (left-- <= 0) return { kind: OTHER };
+    const stated: unknown = predicate?.(error);
+    if (typeof stated === "boolean") return { kind: stated ? OUTAGE : ANSWER, isFirm: true };
+    if (stated instanceof Promise) stated.catch(() => {}); // Or else its rejection would end the process.
+    if (stated !== undefined && stated !== null) throw invalid("its result", "a boolean or undefined", typeof stated);
+    if (typeof error !== "object" || !error) return { kind: OTHER };
+    const [own, coded] = [ownKind(error), codedKind(error)];
+    if (own === ANSWER) return { kind: own };
+    if (coded === OUTAGE || coded === ANSWER) return { kind: coded, isFirm: true };
+    const inner = combine(wrappedBy(error).map(find));
+    if (inner.isFirm) return inner;
+    return coded ? { kind: coded, isFirm: true } : { kind: own ?? inner.kind };
+  };
+  return find(thrown).kind;
+}
+
+/** One answer decides, but only all outages do. */
+function combine(members: Finding[]): Finding {
+  const kinds = members.map((each) => each.kind);
+  const kind = kinds.includes(ANSWER) ? ANSWER : outageIf(kinds.length > 0 && !kinds.includes(OTHER));
+  return { kind, isFirm: members.some((each) => each.kind === kind && each.isFirm) };
 }
 
 function wrappedBy(error: Thrown): unknown[] {
@@ -122,7 +134,15 @@ function causeOf({ name, code, cause, parent, config, driverError, nativeError, 
   return driverError ?? nativeError ?? meta?.driverAdapterError; // TypeORM, Objection, Prisma
 }
 
-/** Ignores the errors that this one wraps. */
+/** Returns the kind of the error's SQLSTATE, if it has one. */
+function codedKind({ code, severity, sqlState, errno, meta }: Thrown): ErrorKind | undefined {
+  if (typeof severity === "string" && typeof code === "string") return sqlKind(code);
+  // The MariaDB connector numbers its own errors from 45001, and gives most of them no telling state.
+  if (typeof sqlState === "string") return sqlKind(sqlState, errno > 45_000 ? 0 : errno);
+  return code === "P2010" && typeof meta?.code === "string" ? sqlKind(meta.code) : undefined; // A raw query in Prisma 6.
+}
+
+/** Ignores an SQLSTATE, and the errors that this one wraps. */
 function ownKind(error: Thrown): ErrorKind | undefined {
   const { name, code } = error;
   // It is from a nested call. That the cache denies it is not the origin's answer.
@@ -130,16 +150,13 @@ function ownKind(error: Thrown): ErrorKind | undefined {
     return outageIf(error instanceof LoadFailedError ? error.metadata.error_kind !== "OTHER" : isOutage(error));
   }
   const status = httpStatus(error);
+  if (status && AWS_OUTAGES.test(error.$metadata ? name : error.retryable ? code : "")) return OUTAGE; // SDK 3 and 2
   if (status) return status === 408 || status === 429 || status >= 500 ? OUTAGE : ANSWER;
   const isGrpc = name === "ConnectError" || (typeof code === "number" && typeof error.details === "string");
   if (isGrpc) return BY_GRPC_CODE.get(code) ?? OTHER;
-  if (typeof error.severity === "string" && typeof code === "string") return sqlKind(code);
-  if (typeof error.sqlState === "string" && error.errno > 0)
-    return error.sqlState === "02000" ? ANSWER : outageIf(OUTAGE_MYSQL_NUMBERS.includes(error.errno));
   if (typeof error.digest === "string" && NEXT_ANSWERS.test(error.digest)) return ANSWER;
   if (code === "ENOENT" && error.syscall === "connect") return OUTAGE; // A server that stops removes its Unix socket.
   if (name === "MongoServerError") return outageIf(OUTAGE_MONGO_CODES.includes(code));
-  if (code === "P2010" && typeof error.meta?.code === "string") return sqlKind(error.meta.code); // A raw query in Prisma 6.
   const text = typeof error.message === "string" && error.message.split(" - ").at(-1); // Knex puts the query before it.
   return BY_CODE.get(code ?? error.errorCode ?? error.kind) ?? BY_NAME.get(name) ?? BY_MESSAGE.get(text);
 }
@@ -156,10 +173,6 @@ function httpStatus({ status, statusCode, response, output, $metadata }: Thrown)
     $metadata?.httpStatusCode,
   ];
   return all.find((each) => Number.isInteger(each) && each >= 400 && each < 600);
-}
-
-function sqlKind(state: string): ErrorKind {
-  return state === "02000" || state === "P0002" ? ANSWER : outageIf(OUTAGE_SQL_STATES.test(state));
 }
 
 function outageIf(holds: boolean): ErrorKind {

@@ -641,9 +641,8 @@ export class Loads {
     let kind = pb.ErrorKind.OTHER;
     try {
       kind = kindOf(error, this.predicate);
-      if (kind === pb.ErrorKind.OTHER && job.entry.staleIfErrorSeconds) kind = pb.ErrorKind.OUTAGE;
     } catch (cause) {
-      this.#report("isOutage has failed", cause); // It may have been an answer, so even staleIfErrorMs does not apply.
+      this.#report("isOutage has failed", cause);
     }
     return isAbandoned && kind !== pb.ErrorKind.ANSWER ? undefined : { error, kind };
   }

@@ -88,10 +88,7 @@ export interface IncrementOptions extends CallOptions {
 }
 
 export interface LoadOptions extends WriteOptions {
-  /**
-   * How long after `ttlMs` the entry is returned during an outage. Unlike the namespace's setting, it also covers
-   * every other error that is not the application's answer.
-   */
+  /** How long after `ttlMs` the entry is returned during an outage. */
   staleIfErrorMs?: number;
   /** How long to remember that the origin has no value; by default the namespace's absent_ttl_seconds. */
   absentTtlMs?: number;

@@ -20,11 +20,14 @@ function write(message: Message): void {
 
 /** Returns an error as Node.js or a library has it. */
 function errorOf(name: string, message: string): Error {
+  const [outer, cause] = name.split("<");
+  if (cause) return Object.assign(errorOf(outer, message), { cause: errorOf(cause, message) });
   const [kind, detail] = name.split(":");
   if (kind === "timeout") return new DOMException(message, "TimeoutError");
   const fields: Message = {
     connection: { code: "ECONNREFUSED", syscall: "connect" },
     no_rows: { name: "PrismaClientKnownRequestError", code: "P2025" },
+    sql: { severity: "ERROR", code: detail },
     http: { status: Number(detail) },
     grpc: { code: status[detail as keyof typeof status], details: message, metadata: new Metadata() },
   };

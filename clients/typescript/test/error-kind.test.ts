@@ -30,6 +30,8 @@ const EXAMPLES = {
     "HTTP 408": error({ status: 408 }),
     "HTTP 429": error({ response: { statusCode: 429 } }),
     "HTTP 503": new Response(null, { status: 503 }),
+    AWS: error({ name: "ThrottlingException", $metadata: { httpStatusCode: 400 } }),
+    "the pool of MariaDB": error({ errno: 45028, sqlState: "HY000", code: "ER_GET_CONNECTION_TIMEOUT" }),
     UNAVAILABLE: grpc(14),
     "a refused load": new OriginBusyError("busy"),
     "a nested call's deadline": new DeadlineExceededError("late"),
@@ -45,6 +47,7 @@ const EXAMPLES = {
     "notFound of Next.js": error({ digest: "NEXT_HTTP_ERROR_FALLBACK;404" }),
     "redirect of Next.js": error({ digest: "NEXT_REDIRECT;replace;/login;307;" }),
     tRPC: error({ name: "TRPCError", code: "FORBIDDEN", cause: timeout }),
+    AWS: error({ name: "ValidationException", $metadata: { httpStatusCode: 400 } }),
     PERMISSION_DENIED: grpc(7),
     Connect: error({ name: "ConnectError", code: 5 }),
     "a group with one": new AggregateError([timeout, new Error(), grpc(5)]),
@@ -56,7 +59,7 @@ const EXAMPLES = {
     "a message that is no string": { message: 1 },
     "an abort": new DOMException("gone", "AbortError"),
     "a missing file": error({ code: "ENOENT" }),
-    "a missing privilege": postgres("42501"),
+    "a mistake in a query": postgres("42601"),
     "INTERNAL for a timeout": Object.assign(grpc(13), { cause: timeout }),
     "the cache's denial": new PermissionDeniedError("no"),
     "a mixed group": new AggregateError([timeout, new Error()]),
@@ -71,8 +74,9 @@ test.each(["OUTAGE", "ANSWER", "OTHER"] as const)("errors of the kind %s are rec
   }
 });
 
-test("the predicate is asked about each error, from the outermost to the first that is known", () => {
+test("the predicate is asked about each error, from the outermost to the first answer", () => {
   const predicate = (each: unknown) => (each === timeout ? false : undefined);
   expect(kindOf(error({ cause: timeout }), predicate)).toBe(ErrorKind.ANSWER);
-  expect(kindOf(error({ status: 503, cause: timeout }), predicate)).toBe(ErrorKind.OUTAGE);
+  expect(kindOf(error({ status: 503, cause: timeout }), predicate)).toBe(ErrorKind.ANSWER);
+  expect(kindOf(error({ status: 404, cause: timeout }), (each) => each === timeout || undefined)).toBe(ErrorKind.ANSWER);
 });

@@ -1,8 +1,10 @@
 import { readFileSync } from "node:fs";
 import { beforeAll, expect, test } from "vitest";
+import { ErrorKind } from "../src/generated/cacheservice/v1/cache.js";
 import { MemberPhase, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
 import { Origin, type Permit } from "../src/origin.js";
 import { position, prepareHash, Ring, STEP_TOKENS } from "../src/ring.js";
+import { sqlKind } from "../src/sql-state.js";
 import { compress, decompress, json } from "../src/values.js";
 
 const read = (name: string): Record<string, Record<string, any>[]> =>
@@ -73,4 +75,8 @@ test.each(read("origin").stories)("origin: $name", ({ steps, ...story }) => {
     expect(permits.size - before).toBe(step.admitted);
     expect(origin.share).toBeCloseTo(step.limit ?? Infinity, 6);
   }
+});
+
+test.each(Object.values(read("errors")).flat())("$state $number is $kind", ({ state, number, kind }) => {
+  expect(sqlKind(state, number)).toBe(ErrorKind[kind as keyof typeof ErrorKind]);
 });

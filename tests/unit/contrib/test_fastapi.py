@@ -150,7 +150,7 @@ class Shop:
         @cached(ttl=timedelta(seconds=0.05), stale_if_error=60)
         async def fragile(failure: str) -> int:
             if self.fails:
-                raise HTTPException(503) if failure == "status" else LookupError("no database")
+                raise HTTPException(503) if failure == "status" else ConnectionError("no database")
             return self.called("fragile")
 
         @self.app.get("/stuck-once")

@@ -75,13 +75,32 @@ type statusError int
 func (e statusError) Error() string   { return http.StatusText(int(e)) }
 func (e statusError) StatusCode() int { return int(e) }
 
+// sqlError is like those of pgx and lib/pq.
+type sqlError string
+
+func (e sqlError) Error() string    { return "SQLSTATE " + string(e) }
+func (e sqlError) SQLState() string { return string(e) }
+
+// statusWrapper is a status that has a cause.
+type statusWrapper struct {
+	statusError
+	cause error
+}
+
+func (e statusWrapper) Unwrap() error { return e.cause }
+
 func errorOf(kind string) error {
+	if outer, cause, ok := strings.Cut(kind, "<"); ok {
+		return statusWrapper{errorOf(outer).(statusError), errorOf(cause)}
+	}
 	switch kind, detail, _ := strings.Cut(kind, ":"); kind {
 	case "timeout":
 		return context.DeadlineExceeded
 	case "connection":
 		_, err := net.Dial("tcp", "127.0.0.1:1")
 		return err
+	case "sql":
+		return sqlError(detail)
 	case "no_rows":
 		return sql.ErrNoRows
 	case "http":

@@ -32,7 +32,7 @@ public final class CacheClient implements AutoCloseable {
   final Set<Claim<?>> leases = ConcurrentHashMap.newKeySet();
   final long maxWait;
   final int compressAbove;
-  private final List<ErrorClassifier> classifiers;
+  final ErrorKinds errorKinds;
 
   /** @param addresses of any nodes, as {@code host:port}. A name may stand for many. */
   public static Builder builder(String... addresses) { return builder(List.of(addresses)); }
@@ -136,8 +136,7 @@ public final class CacheClient implements AutoCloseable {
     localLoads = new LocalLoads(builder.maxLoadsInOutage);
     maxWait = builder.maxWait.toNanos();
     compressAbove = builder.compressAbove;
-    classifiers = new ArrayList<>(builder.classifiers);
-    classifiers.add(ErrorClassifier::standard);
+    errorKinds = new ErrorKinds(List.copyOf(builder.classifiers));
   }
 
   // Loading
@@ -321,21 +320,6 @@ public final class CacheClient implements AutoCloseable {
     nodes.unlessDone(released, nodes.timeout, () -> released.complete(null));
     if (isAvailable() && !nodes.executor.isShutdown()) released.join();
     nodes.close();
-  }
-
-  ErrorKind kindOf(Throwable error) {
-    try {
-      for (int depth = 0; error != null && depth < 10; depth++, error = error.getCause()) {
-        for (var classifier : classifiers) {
-          var kind = classifier.classify(error);
-          if (kind != null) return kind;
-        }
-      }
-      return ErrorKind.ERROR_KIND_OTHER;
-    } catch (RuntimeException failure) {
-      Log.warn("classifier", "a classifier of errors has failed: " + failure);
-      return ErrorKind.ERROR_KIND_ANSWER; // So that no old value replaces what may be a denial.
-    }
   }
 
   static String namespaceOf(String key) { return key.substring(0, Math.max(0, key.indexOf(':'))); }

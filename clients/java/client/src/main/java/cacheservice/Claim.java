@@ -72,7 +72,7 @@ public final class Claim<T> implements AutoCloseable {
 
   /** The cached value, which is null if the row does not exist. It is an error to ask if {@link #mustLoad}. */
   public T value() {
-    if (mustLoad()) throw new IllegalStateException(caller.key + " has to be loaded");
+    if (mustLoad()) throw new IllegalStateException(Log.quoted(caller.key) + " has to be loaded");
     return found.value();
   }
 
@@ -100,12 +100,12 @@ public final class Claim<T> implements AutoCloseable {
       if (!isOpen.get() || caller.options.unless.test(value)) return skip("the application has refused the value");
       entry = caller.options.request(caller.key, value, client.compressAbove);
     } catch (RuntimeException | Error error) {
-      Log.warn("unencodable", caller.key + " is not cached: " + error);
+      Log.warn("unencodable", Log.quoted(caller.key) + " is not cached: " + error);
       return skip("the value cannot be encoded");
     }
     if (!end(new Outcome(entry.build(), null, true))) return completedFuture(null);
     return awaited(tell(CacheServiceGrpc.getSetMethod(), entry.setLeaseToken(token).build(), error -> {
-      Log.warn("refused", caller.key + " is not cached: " + error.getMessage());
+      Log.warn("refused", Log.quoted(caller.key) + " is not cached: " + error.getMessage());
       return release(ReleaseLeaseRequest.newBuilder().setNotCacheable("the value was refused: " + error.reason()));
     }, 0)).thenApply(response -> null);
   }
@@ -128,10 +128,9 @@ public final class Claim<T> implements AutoCloseable {
   /** Reports the loader's error. The result is the entry to return in its place, if there is one. */
   public CompletableFuture<Optional<Cached<T>>> fail(Throwable thrown) {
     var error = Nodes.unwrapped(thrown);
-    var known = client.kindOf(error);
+    var kind = client.errorKinds.of(error);
     boolean isStopped = isCutShort() || error instanceof InterruptedException || error instanceof CancellationException;
-    if (isStopped && known != ERROR_KIND_ANSWER) return abandon().thenApply(unused -> Optional.empty());
-    var kind = known == ERROR_KIND_OTHER && caller.options.staleIfError > 0 ? ERROR_KIND_OUTAGE : known;
+    if (isStopped && kind != ERROR_KIND_ANSWER) return abandon().thenApply(unused -> Optional.empty());
     boolean isSlow = kind != ERROR_KIND_ANSWER && System.nanoTime() - start >= SECOND / 2;
     if (!end(new Outcome(null, isSlow ? kind : null, true))) return completedFuture(Optional.empty());
     var text = error.toString();
@@ -142,7 +141,7 @@ public final class Claim<T> implements AutoCloseable {
           .or(() -> Optional.ofNullable(found))
           .filter(old -> kind == ERROR_KIND_OUTAGE || kind == ERROR_KIND_OTHER && !old.isStale())
           .map(old -> {
-            Log.warn("fallback", "the cached value of " + caller.key + " is served in place of " + text);
+            Log.warn("fallback", "the cached value of " + Log.quoted(caller.key) + " is served in place of " + text);
             return old;
           });
     });
@@ -171,7 +170,7 @@ public final class Claim<T> implements AutoCloseable {
 
   private CompletableFuture<ReleaseLeaseResponse> release(ReleaseLeaseRequest.Builder request) {
     return tell(CacheServiceGrpc.getReleaseLeaseMethod(), request.setKey(caller.key).setLeaseToken(token).build(), error -> {
-      Log.warn("release", "the lease of " + caller.key + " was not released: " + error.getMessage());
+      Log.warn("release", "the lease of " + Log.quoted(caller.key) + " was not released: " + error.getMessage());
       if (request.getTagsCount() > 0) return release(request.clearTags()); // They may be what is refused.
       return completedFuture(released.complete(null));
     }, 0);

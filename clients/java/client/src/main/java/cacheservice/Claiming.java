@@ -42,7 +42,7 @@ final class Claiming<T> {
     Context.CancellationListener listener = cancelled -> fail(left() > 0 ? new Cancelled("the caller has left") : late());
     context.addListener(listener, nodes.executor);
     result.whenComplete((claim, error) -> context.removeListener(listener));
-    if (enclosing.contains(Nodes.checked(key))) fail(new RecursiveLoad("the loader of " + key + " has asked for that key"));
+    if (enclosing.contains(Nodes.checked(key))) fail(new RecursiveLoad("the loader of " + Log.quoted(key) + " has asked for that key"));
     else ask(0);
     return result;
   }
@@ -52,7 +52,7 @@ final class Claiming<T> {
 
   private long left() { return deadline - System.nanoTime(); }
 
-  private DeadlineExceeded late() { return new DeadlineExceeded("the wait for " + key + " has ended; another caller may be loading it"); }
+  private DeadlineExceeded late() { return new DeadlineExceeded("the wait for " + Log.quoted(key) + " has ended; another caller may be loading it"); }
 
   /** What the caller chains to the result runs in its context, so that a loader's next load is still a nested one. */
   private void deliver(Claim<T> claim) { context.run(() -> { if (!result.complete(claim)) claim.abandon(); }); }
@@ -169,7 +169,7 @@ final class Claiming<T> {
       if (takes(outcome)) return;
       if (outcome.slowFailure() != null && slowFailures == 1) {
         var kind = outcome.slowFailure() == ErrorKind.ERROR_KIND_OTHER ? Map.of("error_kind", "OTHER") : Map.<String, String>of();
-        fail(new LoadFailed(key + " could not be loaded: two loads in a row have failed slowly").with(kind));
+        fail(new LoadFailed(Log.quoted(key) + " could not be loaded: two loads in a row have failed slowly").with(kind));
       } else {
         loadLocally(unshared + (outcome.decides() ? 1 : 0), slowFailures + (outcome.slowFailure() != null ? 1 : 0));
       }
@@ -189,7 +189,7 @@ final class Claiming<T> {
     load.whenComplete((outcome, error) -> client.localLoads.running.remove(key, load));
     result.whenComplete((claim, error) -> { if (error != null) load.complete(Outcome.NONE); });
     var permit = enclosing.isEmpty() ? client.localLoads.admit(load) : CompletableFuture.<Void>completedFuture(null);
-    var why = key + " could not be loaded: no node responds, and " + client.localLoads.limit + " loads are running";
+    var why = Log.quoted(key) + " could not be loaded: no node responds, and " + client.localLoads.limit + " loads are running";
     nodes.unlessDone(permit, Math.min(options.maxWait > 0 ? Long.MAX_VALUE : PATIENCE, left() - left() / 10), () -> fail(new OriginBusy(why)));
     permit.thenRunAsync(() -> {
       nodes.unlessDone(load, lease(), () -> load.complete(Outcome.NONE));

@@ -45,7 +45,7 @@ public final class EntryOptions<T> implements Cloneable {
   /** How long after that it is still served while one caller refreshes it. */
   public EntryOptions<T> stale(Duration time) { return with(copy -> copy.stale = seconds("stale", time)); }
 
-  /** How long after its time to live it replaces a loader's error, unless that is an answer such as "no rows". */
+  /** How long after its time to live it replaces a loader's error, if that is an outage such as a timeout. */
   public EntryOptions<T> staleIfError(Duration time) { return with(copy -> copy.staleIfError = seconds("staleIfError", time)); }
 
   /** How long null is cached. */
@@ -77,7 +77,7 @@ public final class EntryOptions<T> implements Cloneable {
     try {
       request.setValue(Values.wrap(codec.encode(value), compressAbove));
     } catch (Exception error) {
-      throw (InvalidArgument) new InvalidArgument("the value of " + key + " cannot be encoded: " + error).initCause(error);
+      throw (InvalidArgument) new InvalidArgument("the value of " + Log.quoted(key) + " cannot be encoded: " + error).initCause(error);
     }
     if (ttl == 0 && (hasTtl || isLoaded)) request.setExpiresByDefault(!hasTtl);
     return request.setTtlSeconds(ttl).setStaleSeconds(stale).setStaleIfErrorSeconds(staleIfError);

@@ -3,10 +3,13 @@ package cacheservice;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.logging.Logger;
+import java.util.regex.Pattern;
 
 /** Warnings that every call could cause. */
 final class Log {
   static final Logger LOGGER = Logger.getLogger("cacheservice");
+  private static final int SHOWN_CHARACTERS = 200;
+  private static final Pattern UNPRINTABLE = Pattern.compile("[\\p{Cc}\\p{Cf}\\p{Cs}\\p{Zl}\\p{Zp}]");
   private static final Map<String, Long> MINUTES = new ConcurrentHashMap<>();
 
   private Log() {}
@@ -14,6 +17,17 @@ final class Log {
   /** Logs at most once a minute for each topic. */
   static void warn(String topic, String message) {
     Long minute = System.nanoTime() / 60_000_000_000L;
-    if (!minute.equals(MINUTES.put(topic, minute))) LOGGER.warning(message);
+    if (!minute.equals(MINUTES.put(topic, minute))) LOGGER.warning(printable(message));
+  }
+
+  /** Returns a key for a message. Keys contain users' input, which must not forge lines or steer a terminal. */
+  static String quoted(String key) {
+    var shown = key.length() <= SHOWN_CHARACTERS ? key : key.substring(0, SHOWN_CHARACTERS) + "...";
+    return '"' + printable(shown.replace("\\", "\\\\").replace("\"", "\\\"")) + '"';
+  }
+
+  /** The texts of loaders' and codecs' errors may repeat a key. */
+  private static String printable(String text) {
+    return UNPRINTABLE.matcher(text).replaceAll(found -> String.format("\\\\u%04x", found.group().codePointAt(0)));
   }
 }

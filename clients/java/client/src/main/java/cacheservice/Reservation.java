@@ -75,7 +75,7 @@ public final class Reservation {
 
   private static Reservation lost(String key, Throwable thrown) {
     var error = Nodes.unwrapped(thrown);
-    if (!Nodes.isTransient(error)) Log.warn("refused", key + " is not cached: " + error.getMessage());
+    if (!Nodes.isTransient(error)) Log.warn("refused", Log.quoted(key) + " is not cached: " + error.getMessage());
     return LOST;
   }
 }

@@ -53,7 +53,7 @@ final class Values {
     try {
       return new Cached<>(codec.decode(unwrap(stored)), outcome == GetOutcome.GET_OUTCOME_STALE);
     } catch (Exception | LinkageError error) {
-      throw (UndecodableValue) new UndecodableValue("the value of " + key + " cannot be decoded: " + error).initCause(error);
+      throw (UndecodableValue) new UndecodableValue("the value of " + Log.quoted(key) + " cannot be decoded: " + error).initCause(error);
     }
   }
 

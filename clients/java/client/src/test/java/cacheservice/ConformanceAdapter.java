@@ -41,6 +41,11 @@ public class ConformanceAdapter {
     }
   }
 
+  static class HttpErrors implements ErrorClassifier {
+    @Override public boolean isOfFramework() { return true; }
+    @Override public ErrorKind classify(Throwable error) { return error instanceof HttpError http ? ErrorClassifier.ofHttpStatus(http.status) : null; }
+  }
+
   record Request(JsonObject fields) {
     boolean has(String name) { return fields.has(name) && !fields.get(name).isJsonNull(); }
     boolean is(String name) { return has(name) && fields.get(name).getAsBoolean(); }
@@ -133,7 +138,7 @@ public class ConformanceAdapter {
     if (request.has("wait_ms")) builder.maxWait(request.time("wait_ms"));
     if (request.has("outage_text")) builder.isOutage(error -> error.toString().contains(request.text("outage_text")) ? true : null);
     if (request.has("answer_text")) builder.isOutage(error -> error.toString().contains(request.text("answer_text")) ? false : null);
-    client = builder.classifier(error -> error instanceof HttpError http ? ErrorClassifier.ofHttpStatus(http.status) : null).build();
+    client = builder.classifier(new HttpErrors()).build();
   }
 
   static <T> void copy(String key, String to, ValueCodec<T> codec) {
@@ -168,17 +173,21 @@ public class ConformanceAdapter {
     Context.current().addListener(stop, Runnable::run);
     var end = loaded.join();
     Context.current().removeListener(stop);
-    if (end.has("error")) throw errorOf(end.text("error_kind").split(":"), end.text("error"));
+    if (end.has("error")) throw errorOf(end.text("error_kind"), end.text("error"));
     if (end.is("unencodable")) return UNENCODABLE;
     if (!end.has("nested")) return end.value();
     if (!end.text("read").isEmpty()) return JSON.toJsonTree(Arrays.asList(result(end.text("read"), end.text("nested"), end)));
     return client.getOrLoad(end.text("nested"), end.is("hold") ? PATIENT : EntryOptions.of(CODEC), () -> end.is("hold") ? load(end.number("id")) : end.value());
   }
 
-  static Exception errorOf(String[] kind, String text) {
+  static Exception errorOf(String name, String text) {
+    var chain = name.split("<");
+    if (chain.length > 1) return (Exception) errorOf(chain[0], text).initCause(errorOf(chain[1], text));
+    var kind = name.split(":");
     return switch (kind[0]) {
       case "timeout" -> new TimeoutException(text);
       case "connection" -> new IOException(text, new ConnectException(text));
+      case "sql" -> new SQLException(text, kind[1]);
       case "no_rows" -> new SQLException(text, "02000");
       case "http" -> new HttpError(text, Integer.parseInt(kind[1]));
       case "grpc" -> Status.Code.valueOf(kind[1]).toStatus().withDescription(text).asRuntimeException();

@@ -7,8 +7,10 @@ import com.google.gson.JsonObject;
 import com.google.protobuf.ByteString;
 import com.google.protobuf.util.JsonFormat;
 import java.math.BigInteger;
+import java.sql.SQLException;
 import java.util.Date;
 import java.util.HexFormat;
+import java.util.List;
 import java.util.Locale;
 import java.util.zip.DataFormatException;
 import org.junit.jupiter.api.Test;
@@ -59,6 +61,16 @@ class VectorsTest {
       var ring = new PrimaryRouter.Ring(topology.build());
       each.getAsJsonObject("owners").asMap().forEach((key, owners) ->
           assertEquals(owners.getAsJsonArray().get(0).getAsString(), ring.clockwise(key).findFirst().orElseThrow(), key));
+    }
+  }
+
+  @Test void errors() throws Exception {
+    for (var list : List.of("sqlstates", "mysql")) {
+      for (var each : Fixtures.vectors("errors.json", list)) {
+        int number = each.has("number") ? each.get("number").getAsInt() : 0;
+        var kind = SqlStates.kindOf(new SQLException("", each.get("state").getAsString(), number));
+        assertEquals("ERROR_KIND_" + each.get("kind").getAsString(), kind == null ? "ERROR_KIND_UNKNOWN" : kind.name(), each.toString());
+      }
     }
   }
 

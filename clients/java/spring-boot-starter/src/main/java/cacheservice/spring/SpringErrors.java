@@ -35,6 +35,11 @@ final class SpringErrors implements ErrorClassifier {
           "org.springframework.web.reactive.function.client.WebClientRequestException");
 
   @Override
+  public boolean isOfFramework() {
+    return true;
+  }
+
+  @Override
   public ErrorKind classify(Throwable error) {
     for (Class<?> type = error.getClass(); type != null; type = type.getSuperclass()) {
       if (ANSWERS.contains(type.getName())) return ErrorKind.ERROR_KIND_ANSWER;
