@@ -95,7 +95,7 @@ const REQUESTS = {
 
 /** Values for the fields that have no default. */
 const GIVEN: Record<string, unknown> = {
-  ...{ ifPresent: true, ifVersion: 2n, knownVersion: 2n, burst: 2, cost: 2 },
+  ...{ ifPresent: true, ifVersion: 2n, knownVersion: 2n, burst: 2, cost: 2, expiresByDefault: true },
   ...{ lease: driver.LeaseOptions.create(), upload: driver.Upload.create(), verification: driver.Verification.create() },
 };
 
