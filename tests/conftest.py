@@ -15,6 +15,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.constants_ast import Constants
 
+from cacheservice.client.key_templates import TEMPLATES
+from cacheservice.client.loading.closures import FIRST_COPIES
 from tests.effort import FULL_EXAMPLES, SOAK
 from tests.steady_time import SteadyTime
 
@@ -125,6 +127,14 @@ def _sources_of_randomness() -> Iterator[None]:
             for module in ("app", "pubsub", "telemetry.timing"):
                 patch.setattr(f"cacheservice.server.{module}.Random", lambda: random.Random(_SEEDS.random()))
         yield
+
+
+@pytest.fixture(autouse=True)
+def _own_templates() -> Iterator[None]:
+    """A test's key templates and closures must not make those of later tests run without the cache."""
+    yield
+    TEMPLATES.clear()
+    FIRST_COPIES.clear()
 
 
 @pytest.fixture

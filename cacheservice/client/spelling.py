@@ -18,9 +18,9 @@ from numbers import Number
 from pathlib import PurePath
 from string import Formatter
 from typing import Any, Final
-from uuid import UUID
+from uuid import UUID, uuid4
 
-from cacheservice.limits import MAX_TAG_BYTES
+from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
 from cacheservice.util.interruptions import raise_if_interrupted
 
 MAX_SPELLED_BYTES: Final = 1024
@@ -229,6 +229,14 @@ def shorten(text: str, max_bytes: int = MAX_SPELLED_BYTES) -> str:
     if len(data) <= longest:
         return text
     return f"{data[:longest].decode(errors='ignore')}#{sha256(data).hexdigest()}"
+
+
+def throwaway_key(key: str) -> str:
+    """Returns a key for a load whose value nobody may share, but that needs a permit.
+
+    It begins like `key`, so it has the same origin and is within the same rights.
+    """
+    return shorten(f"{key}#{uuid4().hex}", MAX_KEY_BYTES)
 
 
 def bounded_tag(tag: str) -> str:

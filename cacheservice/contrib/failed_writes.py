@@ -16,13 +16,11 @@ import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, assert_never, get_args
-from uuid import uuid4
 
 from cacheservice import SyncClient
 from cacheservice.client.cluster.placement import is_among
 from cacheservice.client.commands import delete_unstored, parts
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
-from cacheservice.client.spelling import shorten
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.contrib.key_patterns import MAX_PATTERNS, key_pattern
 from cacheservice.contrib.retention import Retention
@@ -32,7 +30,7 @@ from cacheservice.errors import (
     PermissionDenied,
     format_key,
 )
-from cacheservice.limits import MAX_INVALIDATED_TAGS, MAX_KEY_BYTES
+from cacheservice.limits import MAX_INVALIDATED_TAGS
 from cacheservice.util import exits, uwsgi
 from cacheservice.util.greenlets import is_patched
 from cacheservice.util.threads import try_start_thread
@@ -264,14 +262,6 @@ class FailedWrites:
                 reason,
                 shlex.quote(scope),
             )
-
-
-def throwaway_key(key: str) -> str:
-    """Returns a key for a load whose value nobody may share, but that needs a permit.
-
-    It begins like `key`, so it has the same origin and is within the same rights.
-    """
-    return shorten(f"{key}#{uuid4().hex}", MAX_KEY_BYTES)
 
 
 def _size(name: str) -> int:

@@ -12,7 +12,7 @@ import types
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, fields, is_dataclass, replace
 from datetime import tzinfo
 from enum import Enum
 from string import Formatter
@@ -33,6 +33,9 @@ from typing import (
 
 from google.protobuf.message import Message
 
+from cacheservice.client.key_templates import TEMPLATES, TemplatePattern
+from cacheservice.client.loading.closures import Closure, enclosed_names
+from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.parameters import (
     Declared,
     attribute_type,
@@ -50,6 +53,7 @@ from cacheservice.client.spelling import (
     quote_if_ambiguous,
     spell,
     spell_tag,
+    throwaway_key,
 )
 from cacheservice.client.values.codecs import Codec
 from cacheservice.client.values.typed import allows_none, codec_for_result, follows_annotations, has_type
@@ -60,8 +64,8 @@ Arguments = ParamSpec("Arguments")
 T = TypeVar("T")
 Removed = TypeVar("Removed")
 
-Read = Callable[[str, tuple[str, ...], Callable[[], Any]], Any]
-"""Reads through the cache, given the key, the tags, and the call of the function itself."""
+Read = Callable[[str, CachingOptions, Callable[[], Any]], Any]
+"""Reads through the cache, given the key, the options, and the call of the function itself."""
 
 
 class Cached(Generic[Arguments, T, Removed]):
@@ -91,6 +95,7 @@ def cached(
     key: str | Callable[..., str],
     tags: Iterable[str],
     ignore: Iterable[str],
+    options: CachingOptions,
     read: Read,
     remove: Callable[[str], Removed],
 ) -> Cached[Arguments, T, Removed]:
@@ -102,7 +107,8 @@ def cached(
     if _is_grpc_handler(function, key):
         _refuse_grpc_handler(function)
     keys = CallKeys(function, key, tags, ignore)
-    call = _through_cache(function, keys, read, remove)
+    keys.register()
+    call = _through_cache(function, keys, options, read, remove)
     if _is_in_class(function):
         return cast("Cached[Arguments, T, Removed]", CachedMethod.of(call))
     return cast("Cached[Arguments, T, Removed]", call)
@@ -281,7 +287,11 @@ def _refuse_grpc_handler(function: Callable[..., Any]) -> NoReturn:
 
 
 def _through_cache(
-    function: Callable[..., Any], keys: CallKeys, read: Read, remove: Callable[[str], Any]
+    function: Callable[..., Any],
+    keys: CallKeys,
+    options: CachingOptions,
+    read: Read,
+    remove: Callable[[str], Any],
 ) -> Callable[..., Any]:
     """Wraps the function, and gives the wrapper `key` and `invalidate`."""
 
@@ -292,7 +302,10 @@ def _through_cache(
         call = keys.call(arguments, keywords)
         # dill cannot pickle a closure that has a recursive function in a cell.
         load = functools.partial(keys.function, *call.arguments, **call.keywords)
-        return read(call.key, keys.tags(call), load)
+        if not keys.may_share(call):  # It still needs a permit, and its result gets the declared type.
+            return read(throwaway_key(call.key), replace(options, cache_if=lambda _: False), load)
+        tags = keys.tags(call)
+        return read(call.key, replace(options, tags=tags) if tags else options, load)
 
     def call_sync(*arguments: Any, **keywords: Any) -> Any:
         try:
@@ -346,6 +359,8 @@ class Call(NamedTuple):
     """A call's key, and the converted arguments from which it was made."""
 
     key: str
+    whole_key: str
+    """The key before it was shortened."""
     named: Mapping[str, Any]
     arguments: Sequence[Any]
     keywords: Mapping[str, Any]
@@ -367,7 +382,7 @@ class CallKeys:
         tags: Iterable[str],
         ignore: Iterable[str] = (),
     ) -> None:
-        """`ignore` names the parameters that a key template may leave out.
+        """`ignore` names the parameters and enclosed variables that a key template may leave out.
 
         Raises ValueError if the template leaves out another one, or if a name is not a parameter.
         """
@@ -377,12 +392,13 @@ class CallKeys:
         self._names = tuple(self._signature.parameters)
         self._is_positional = all(each.kind in _BY_POSITION for each in self._signature.parameters.values())
         self._tags = tuple(tags)
-        ignored = tuple(ignore)
+        self._ignored = ignored = tuple(ignore)
+        self._closure: Closure | None = None
         templates = (*((key,) if isinstance(key, str) else ()), *self._tags)
         self._fields = {name for template in templates for name in _field_names(template)}
         for template in templates:
             self._check_parameters(repr(template), map(_parameter_of, _field_names(template)))
-        self._check_parameters("ignore", ignored)
+        self._check_parameters("ignore", sorted(set(ignored) - enclosed_names(function)))
         self._key: _Template | Callable[..., str]
         if isinstance(key, str):
             self._check_complete(key, ignored)
@@ -397,6 +413,18 @@ class CallKeys:
     def __getstate__(self) -> dict[str, Any]:
         """Includes the declared types, so that a process that lacks their names builds the same keys."""
         return vars(self) | {"_declared": self._declared}
+
+    def register(self) -> None:
+        """Makes the template and the function's closure known to the process, for `may_share`."""
+        if isinstance(self._key, _Template):
+            TEMPLATES.register(self._key.pattern)
+            self._closure = Closure(self.function, self._key.text, self._ignored)
+
+    def may_share(self, call: Call) -> bool:
+        """Whether the call's key is its own, as far as this process can tell."""
+        if self._closure is None or not isinstance(self._key, _Template):
+            return True
+        return self._closure.is_like_first() and not TEMPLATES.is_taken(call.whole_key, self._key.pattern)
 
     def key(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> str:
         return self.call(arguments, keywords).key
@@ -419,7 +447,7 @@ class CallKeys:
             key = self._key.render(named, self._declared)
         elif not isinstance(key := self._key(*arguments, **keywords), str):
             raise TypeError(f"the key function of {self._name} must return str, not {type(key).__name__}")
-        return Call(bounded(key), named, arguments, keywords)
+        return Call(bounded(key), key, named, arguments, keywords)
 
     def tags(self, call: Call) -> tuple[str, ...]:
         return tuple([escape_surrogates(tag) for each in self._tags for tag in spell_tag(each, call.named)])
@@ -568,7 +596,8 @@ class _Field:
 class _Template:
     """A parsed template."""
 
-    layout: KeyLayout
+    text: str
+    pattern: TemplatePattern
     fields: tuple[_Field, ...]
 
     @classmethod
@@ -579,10 +608,14 @@ class _Template:
             if name is not None:
                 found.append(_Field(name, conversion, spec or ""))
                 literals.append("")
-        return cls(KeyLayout.of(literals), tuple(found))
+        return cls(
+            template, TemplatePattern(KeyLayout.of(literals), [each.name for each in found]), tuple(found)
+        )
 
     def render(self, named: Mapping[str, Any], declared: Mapping[str, Declared]) -> str:
-        return self.layout.join([field.text(named, declared.get(field.name)) for field in self.fields])
+        return self.pattern.layout.join(
+            [field.text(named, declared.get(field.name)) for field in self.fields]
+        )
 
 
 def _undeclared_text(value: Any, name: str) -> str:

@@ -21,6 +21,7 @@ from cacheservice.client.sync.nodes import run_to_completion
 from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.contrib.grpc import metrics
 from cacheservice.contrib.grpc.handlers import BlockingContext, Pairs, Reply, time_left
+from cacheservice.contrib.grpc.headers import Metadata
 from cacheservice.contrib.grpc.policies import CachedMethod, Policy, methods_of
 from cacheservice.contrib.grpc.responses import AsyncRun, Invalidations, Reads, Run
 
@@ -48,11 +49,11 @@ class CacheInterceptor(grpc.ServerInterceptor):
         self._threads = _Threads(client, modules, policies or {})
 
     def intercept_service(self, continuation: Callable[..., Any], handler_call_details: Any) -> Any:
+        method, metadata = self._threads.method_of(handler_call_details)
         handler = continuation(handler_call_details)
-        method = self._threads.methods.get(handler_call_details.method)
         if method is None or handler is None or handler.unary_unary is None:
             return handler
-        return _replacing(handler, partial(self._threads.serve, method, handler.unary_unary))
+        return _replacing(handler, partial(self._threads.serve, method, metadata, handler.unary_unary))
 
     def close(self) -> None:
         """Makes a last attempt at the invalidations that the cache has missed. It also runs at exit."""
@@ -78,14 +79,14 @@ class AsyncCacheInterceptor(grpc.aio.ServerInterceptor):
     async def intercept_service(
         self, continuation: Callable[..., Awaitable[Any]], handler_call_details: Any
     ) -> Any:
+        method, metadata = self._threads.method_of(handler_call_details)
         handler = await continuation(handler_call_details)
-        method = self._threads.methods.get(handler_call_details.method)
         if method is None or handler is None or handler.unary_unary is None:
             return handler
         serve: Any = self._threads.serve
         if iscoroutinefunction(handler.unary_unary):
             serve = self._read if isinstance(method, Reads) else self._change
-        return _replacing(handler, partial(serve, method, handler.unary_unary))
+        return _replacing(handler, partial(serve, method, metadata, handler.unary_unary))
 
     async def close(self) -> None:
         """Ends the invalidations that are running or pending. Await it before you close the client."""
@@ -93,12 +94,15 @@ class AsyncCacheInterceptor(grpc.aio.ServerInterceptor):
             await asyncio.wait(self._invalidating)
         await asyncio.to_thread(self._threads.close)
 
-    async def _read(self, method: Reads, handler: Callable[..., Any], request: Any, context: Any) -> Any:
+    async def _read(
+        self, method: Reads, metadata: Metadata, handler: Callable[..., Any], request: Any, context: Any
+    ) -> Any:
         run = AsyncRun(handler, request, context)
-        return await _send_async(context, *await method.answer(self._host.loading(), run, request, context))
+        answer = await method.answer(self._host.loading(), run, metadata, request, context)
+        return await _send_async(context, *answer)
 
     async def _change(
-        self, method: Invalidations, handler: Callable[..., Any], request: Any, context: Any
+        self, method: Invalidations, _: Metadata, handler: Callable[..., Any], request: Any, context: Any
     ) -> Any:
         invalidation, reply = method.of_request(request), None
         try:
@@ -133,11 +137,24 @@ class _Threads:
         }
         metrics.QUEUES.add(self.pending)
 
+    def method_of(self, details: Any) -> tuple[Reads | Invalidations | None, Metadata]:
+        """Also returns the call's metadata, before later interceptors can change it."""
+        if not isinstance(method := self.methods.get(details.method), Reads):
+            return method, ()
+        metadata = details.invocation_metadata or ()
+        return method, tuple(metadata.items() if isinstance(metadata, dict) else metadata)
+
     def serve(
-        self, method: Reads | Invalidations, handler: Callable[..., Any], request: Any, context: Any
+        self,
+        method: Reads | Invalidations,
+        metadata: Metadata,
+        handler: Callable[..., Any],
+        request: Any,
+        context: Any,
     ) -> Any:
         if isinstance(method, Reads):
-            answer = method.answer(self._host.loading(), Run(handler, request, context), request, context)
+            run = Run(handler, request, context)
+            answer = method.answer(self._host.loading(), run, metadata, request, context)
             return _send(context, *self._host.run_loading(answer))
         invalidation, recorder = method.of_request(request), BlockingContext(context)
         try:

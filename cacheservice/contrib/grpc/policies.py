@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import permutations
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import combinations
 from types import ModuleType
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -13,16 +13,17 @@ from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from cacheservice.client.key_templates import TEMPLATES
 from cacheservice.client.message_fields import fields_on
 from cacheservice.client.spelling import bounded
 from cacheservice.contrib.grpc.digest import digest
+from cacheservice.contrib.grpc.headers import Metadata, varying
 from cacheservice.contrib.grpc.templates import KeyTemplate, TagTemplate
 from cacheservice.limits import MAX_TAGS, MAX_TTL_SECONDS
 from cacheservice.v1 import options_pb2
 from cacheservice.v1.options_pb2 import CachePolicy, InvalidationPolicy
 
 Policy: TypeAlias = CachePolicy | InvalidationPolicy
-Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
 
 MAX_DIGESTED_BYTES: Final = 64 * 1024
 """Size of a request above which `{*}` bypasses the cache. Python may need a microsecond for each byte."""
@@ -41,8 +42,6 @@ class CachedMethod:
         self._tags = _tag_templates(policy.tags, request)
         self._vary = sorted({name.lower() for name in policy.vary})
         self._ignored = _ignored(policy.ignore, request)
-        self._rivals: list[re.Pattern[str]] = []
-        """The keys of other methods that a caller could also spell with this one's template."""
         self._check_audience()
         self._check_times()
         if not self.template.has_digest:
@@ -77,8 +76,8 @@ class CachedMethod:
                 " it, or add {*} to the key"
             )
 
-    def keep_apart_from(self, other: CachedMethod) -> None:
-        """Makes sure that no call of this method gets a response of the other."""
+    def check_apart_from(self, other: CachedMethod) -> None:
+        """Two methods have different responses, so they must not have equal templates."""
         own, others = self.template, other.template
         if not (own.has_digest or others.has_digest) and own.layout.literals == others.layout.literals:
             raise ValueError(
@@ -86,19 +85,20 @@ class CachedMethod:
                 f" their keys {own.text!r} and {others.text!r} differ at most in the names of fields: give"
                 " each its own literal text, or add {*}"
             )
-        if own.yields_to(others):
-            self._rivals.append(others.pattern())
 
-    def key(self, request: Message, metadata: Callable[[], Metadata | None]) -> str | None:
-        """Returns the key of a call's response, or None if the call must bypass the cache."""
+    def key(self, request: Message, metadata: Metadata, context: Any) -> str | None:
+        """Returns the key of a call's response, or None if the call must bypass the cache.
+
+        `metadata` is that of the call details which the interceptor was given.
+        """
         if self.template.has_digest:
-            headers = _values_of(self._vary, metadata() or ()) if self._vary else {}
-            if not all(map(any, headers.values())) or request.ByteSize() > MAX_DIGESTED_BYTES:
+            headers = varying(self._vary, metadata, context) if self._vary else []
+            if headers is None or request.ByteSize() > MAX_DIGESTED_BYTES:
                 return None
-            whole = digest(self.descriptor.full_name, request, self._ignored, headers.items())
+            whole = digest(self.descriptor.full_name, request, self._ignored, headers)
             return bounded(self.template.render(request, whole))
         key = self.template.render(request)
-        if _has_unknown_fields(request, self._ignored) or any(each.fullmatch(key) for each in self._rivals):
+        if _has_unknown_fields(request, self._ignored) or TEMPLATES.is_taken(key, self.template.pattern):
             return None
         return bounded(key)
 
@@ -151,8 +151,11 @@ def methods_of(modules: Sequence[ModuleType], given: Mapping[str, Policy]) -> di
             "no method has a policy: add the option (cacheservice.v1.cache) and generate the module again,"
             " or pass `policies`"
         )
-    for one, other in permutations([each for each in methods if isinstance(each, CachedMethod)], 2):
-        one.keep_apart_from(other)
+    cached = [each for each in methods if isinstance(each, CachedMethod)]
+    for one, other in combinations(cached, 2):
+        one.check_apart_from(other)
+    for each in cached:
+        TEMPLATES.register(each.template.pattern)
     return {"/{}/{}".format(*each.descriptor.full_name.rsplit(".", 1)): each for each in methods}
 
 
@@ -229,11 +232,3 @@ def _has_unknown_fields(message: Message, ignored: Mapping[int, Any]) -> bool:
         if within is not None and _has_unknown_fields(value, within):
             return True
     return False
-
-
-def _values_of(names: Sequence[str], metadata: Metadata) -> dict[str, list[bytes]]:
-    values: dict[str, list[bytes]] = {name: [] for name in names}
-    for name, value in metadata:
-        if name in values:
-            values[name].append(value if isinstance(value, bytes) else value.encode(errors="surrogatepass"))
-    return values

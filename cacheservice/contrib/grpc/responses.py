@@ -24,9 +24,10 @@ from cacheservice.client.client import ClientHost
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.loading.error_kinds import raised_grpc_code
 from cacheservice.client.loading.read_through import ReadThrough, load_options
+from cacheservice.client.spelling import throwaway_key
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.values.values import Values
-from cacheservice.contrib.failed_writes import FailedWrites, throwaway_key
+from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.contrib.grpc import metrics
 from cacheservice.contrib.grpc.handlers import (
     AsyncContext,
@@ -35,6 +36,7 @@ from cacheservice.contrib.grpc.handlers import (
     Reply,
     time_left,
 )
+from cacheservice.contrib.grpc.headers import Metadata
 from cacheservice.contrib.grpc.policies import CachedMethod, InvalidatingMethod, Invalidation
 from cacheservice.contrib.refusals import retry_after
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, LoadFailed
@@ -84,10 +86,10 @@ class Reads:
         self._warned_at = -inf
 
     async def answer(
-        self, loading: ReadThrough, run: Run, request: Any, context: Any
+        self, loading: ReadThrough, run: Run, metadata: Metadata, request: Any, context: Any
     ) -> tuple[Reply, tuple[str, str]]:
         """Returns what the call ends with, and the header that says where that is from."""
-        key = self._method.key(request, context.invocation_metadata)
+        key = self._method.key(request, metadata, context)
         found = None if key is None else await self._through_cache(loading, run, key, request, context)
         reply, outcome = found or (await run.execute(), "bypass")
         if not reply.has_status and (seconds := retry_after(reply.error)):

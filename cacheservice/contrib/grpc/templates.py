@@ -9,10 +9,10 @@ from typing import Final
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from cacheservice.client.key_templates import DIGEST, TemplatePattern
 from cacheservice.client.message_fields import fields_on, is_scalar, spell_field
 from cacheservice.client.spelling import KeyLayout, bounded_tag, spell
 
-DIGEST: Final = "*"
 _PART: Final = re.compile(r"\{\{|\}\}|\{[^{}]*\}|[{}]|[^{}]+")
 
 
@@ -58,23 +58,11 @@ class KeyTemplate(Template):
                 f'the key {text!r} must begin with a literal namespace and a colon, as in "product:{{id}}"'
             )
         self.layout = KeyLayout.of(self.literals)
+        self.pattern = TemplatePattern(self.layout, self.paths)
 
     def render(self, request: Message, digest: str = "") -> str:
         """Returns the key, which may still be too long."""
         return self.layout.join([spell_field(request, each) if each else digest for each in self._fields])
-
-    def yields_to(self, other: KeyTemplate) -> bool:
-        """Whether a key that both templates can produce is not this one's. The more specific one has it."""
-        if self.has_digest or self.namespace != other.namespace:
-            return False
-        return other.has_digest or _size(other.layout) >= _size(self.layout)
-
-    def pattern(self) -> re.Pattern[str]:
-        """Returns an expression that matches all keys of this template."""
-        field = f"[^{re.escape(self.layout.separators)}]*" if self.layout.separators else ".*"
-        fields = ["[0-9a-f]{64}" if path == DIGEST else field for path in self.paths]
-        literals = map(re.escape, self.layout.literals)
-        return re.compile("".join(map(str.__add__, literals, [*fields, ""])), re.DOTALL)
 
 
 class TagTemplate(Template):
@@ -91,7 +79,3 @@ class TagTemplate(Template):
         for path, literal in zip(self.paths, self.literals[1:], strict=True):
             tag += spell(reduce(getattr, path.split("."), request)) + literal
         return bounded_tag(tag)
-
-
-def _size(layout: KeyLayout) -> int:
-    return len("".join(layout.literals).encode())

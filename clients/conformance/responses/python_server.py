@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -24,6 +25,31 @@ POLICIES = {
 }
 CODES = {code.value[0]: code for code in grpc.StatusCode}
 HANDLE = "/conformance.Origin/Handle", pb.Ask.SerializeToString, pb.Ending.FromString
+
+
+Details = namedtuple("Details", "method invocation_metadata")
+
+
+def authenticated(details: Any) -> Any:
+    headers = dict(details.invocation_metadata)
+    if (user := headers.get("x-verified")) is None:
+        return details
+    headers.pop("authorization", None)
+    return Details(details.method, (*headers.items(), *([("authorization", user)] if user else [])))
+
+
+class Authentication(grpc.ServerInterceptor):
+    def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
+        return continuation(authenticated(handler_call_details))
+
+
+class AsyncAuthentication(grpc.aio.ServerInterceptor):
+    async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
+        return await continuation(authenticated(handler_call_details))
+
+
+def declare_a_template(client: Any) -> None:
+    client.cached("stock:{item}:reserved")(lambda item: item)
 
 
 def catalog(handler: Any) -> list[Any]:
@@ -82,7 +108,10 @@ def async_handler(channel: grpc.aio.Channel) -> Any:
 def serve_in_threads(cache: str, origin: str) -> None:
     with SyncClient(cache, timeout=TIMEOUT_SECONDS) as client:
         interceptor = CacheInterceptor(client, pb, policies=POLICIES)
-        server = grpc.server(ThreadPoolExecutor(32), catalog(blocking_handler(origin)), [interceptor])
+        declare_a_template(client)
+        server = grpc.server(
+            ThreadPoolExecutor(32), catalog(blocking_handler(origin)), [Authentication(), interceptor]
+        )
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         print(port, flush=True)
@@ -94,8 +123,11 @@ def serve_in_threads(cache: str, origin: str) -> None:
 async def serve_in_tasks(cache: str, origin: str, is_async: bool) -> None:
     async with Client(cache, timeout=TIMEOUT_SECONDS) as client, grpc.aio.insecure_channel(origin) as channel:
         interceptor = AsyncCacheInterceptor(client, pb, policies=POLICIES)
+        declare_a_template(client)
         handler = async_handler(channel) if is_async else blocking_handler(origin)
-        server = grpc.aio.server(ThreadPoolExecutor(32), catalog(handler), [interceptor])
+        server = grpc.aio.server(
+            ThreadPoolExecutor(32), catalog(handler), [AsyncAuthentication(), interceptor]
+        )
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         print(port, flush=True)

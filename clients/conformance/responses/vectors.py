@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import inf, nan
+from types import SimpleNamespace
 from typing import Any
 
 from google.protobuf.json_format import MessageToDict
@@ -21,6 +22,24 @@ TEXTS = ["teapot", "42", "", "None", "'a", "f(x)", "é(\n)", "a b(x)", "(x)", "a
 REALS = [0.0, -0.0, 1.0, -1.5, 0.1, 1e-4, 1e-5, 1e15, 1e16, 2e23, 1.2345678e100, 5e-324, inf, -inf, nan]
 UNKNOWN = bytes.fromhex("7801")
 """Field 15, which no request has."""
+RIVALS = [
+    ("a:{x}", "a:{x}:email", ["ada:email"], True),
+    ("a:{x}", "a:{x}:email", ["ada:emails"], False),
+    ("a:{x}", "a:{x}:email", ["a\n" * 600 + ":email"], True),
+    ("a:{x}:email", "a:{x}", ["ada"], False),
+    ("a:{x}", "a:email:{x}", ["email:ada"], True),
+    ("a:{x}", "a:all", ["all"], True),
+    ("a:{x}", "a:{y}", ["ada"], False),
+    ("a:{x}", "a:{x}/{y}", ["b/c"], True),
+    ("a:{x}", "a:{x}/{y}", ["b/c/d"], False),
+    ("a:{x}", "a:{x}.json", ["a-json"], False),
+    ("a:{x}:{y}", "a:{x}:b:{y}", ["a:b", "c"], False),
+    ("a:{x}:{y}", "a:{x}:email", ["ada", "email"], True),
+    ("a:{x}:b", "a:c:{x}", ["c"], True),
+    ("{x}:{y}", "user:{x}", ["user", "ada"], True),
+    ("a:{x}:bc", "a:世:{x}", ["世"], True),
+]
+"""A template, another one, values for the first, and whether they spell a key that belongs to the other."""
 
 
 def key_vectors() -> dict[str, list[Any]]:
@@ -31,7 +50,15 @@ def key_vectors() -> dict[str, list[Any]]:
     cases += [(template, ["b:c/d}→", "e.f:%"]) for template in templates]
     cases += [("a:{x}-{y}", [-1, 1e-5]), ("a:{x}.{y}", [1.5, ""])]
     cases += [("a:{x}", [text]) for text in ("b" * 1_018, "b" * 1_019, "é" * 600)]
-    return {"keys": [_key(*case) for case in cases]}
+    rivals = [_rival(f"r{number}", *each) for number, each in enumerate(RIVALS)]
+    return {"keys": [_key(*case) for case in cases], "rivals": rivals}
+
+
+def _rival(prefix: str, template: str, other: str, values: list[str], is_taken: bool) -> dict[str, Any]:
+    """The prefix keeps the vectors apart, because a process remembers the templates of all."""
+    template, other = prefix + template, prefix + other
+    key = _key(template, values)["key"]
+    return {"template": template, "other": other, "values": values, "key": key, "is_taken": is_taken}
 
 
 def _key(template: str, values: list[Any]) -> dict[str, Any]:
@@ -106,6 +133,8 @@ def response_vectors() -> dict[str, list[Any]]:
     ]
     every = ":".join(f"{{{field.name}}}" for field in Scalars.DESCRIPTOR.fields)
     ids = [Named(id=text) for text in ("1", "1:reviews", "all", "a" * 64)]
+    rivals = [("a:{id}", other) for other in ("a:{id}:reviews", "a:all", "a:{*}", "b:{id}:reviews")]
+    rivals += [("a:{id}:reviews", "a:{id}"), ("a:{*}", "a:{*}"), ("a:{id}:b", "a:1:{id}")]
     paths = "a:{header.tenant}:{product.id}"
     stories = [
         _story({"Name": public("a:{id}:{locale}", tags=["a:{id}", "all"])}, named),
@@ -121,11 +150,14 @@ def response_vectors() -> dict[str, list[Any]]:
         _story({"Old": public("a:{id}", "part", "numbers", tags=["a:{id}"])}, _legacy()),
         _story({"Name": CachePolicy(key="a:{*}", vary=["X-Tenant", "authorization"])}, named[:1], users),
         *(
-            _story({"Name": public(own, "id", "locale"), "OtherName": public(other, "id", "locale")}, ids)
-            for own, other in [
-                *(("a:{id}", other) for other in ("a:{id}:reviews", "a:all", "a:{*}", "b:{id}:reviews")),
-                *(("a:{id}:reviews", "a:{id}"), ("a:{*}", "a:{*}"), ("a:{id}:b", "a:1:{id}")),
-            ]
+            _story(
+                {
+                    "Name": public(f"{number}{own}", "id", "locale"),
+                    "OtherName": public(f"{number}{other}", "id", "locale"),
+                },
+                ids,
+            )
+            for number, (own, other) in enumerate(rivals)  # A process remembers the templates of all stories.
         ),
     ]
     refused = [{"policies": _described(policies), "mentions": words} for policies, words in refusals()]
@@ -151,7 +183,8 @@ def _story(policies: dict[str, Policy], requests: list[Any], users: list[Headers
         request = method.descriptor.input_type._concrete_class.FromString(data)
         for headers in users or [[]]:
             if isinstance(method, CachedMethod):
-                key, tags = method.key(request, headers.copy), list(method.tags(request))
+                context = SimpleNamespace(invocation_metadata=headers.copy)
+                key, tags = method.key(request, headers, context), list(method.tags(request))
                 keys = [] if key is None else [key]
             else:
                 keys, tags = method.invalidation(request)

@@ -35,7 +35,7 @@ from cacheservice.v1 import cache_pb2_grpc
 from clients.conformance.adapter import polling
 from clients.conformance.responses import catalog_pb2 as pb
 from clients.conformance.responses import keys_pb2
-from clients.conformance.responses.python_server import catalog
+from clients.conformance.responses.python_server import Authentication, catalog
 from clients.conformance.responses.vectors import methods, public, refusals
 from tests.unit.contrib.conftest import NOBODY
 
@@ -62,9 +62,9 @@ def serve(node: str) -> Iterator[Serve]:
         server.start()
         stack.callback(lambda: server.stop(0).wait())
 
-        def call(method: str, **fields: Any) -> Any:
+        def call(method: str, *headers: tuple[str, str], **fields: Any) -> Any:
             rpc: Any = channel.unary_unary(f"/conformance.Catalog/{method}", None, pb.Answer.FromString)
-            (future := rpc.future(pb.Ask(**fields).SerializeToString())).exception()
+            (future := rpc.future(pb.Ask(**fields).SerializeToString(), metadata=headers)).exception()
             return future
 
         return call
@@ -141,7 +141,7 @@ def test_requests_share_a_key_exactly_if_they_are_equal(ones: Any, others: Any, 
         shuffled.names.update(dict(random.sample(sorted(request.names.items()), len(request.names))))
         ones.append(shuffled)
     for method, requests in (by_digest, ones), (by_fields, others):
-        keys = [method.key(each, list) for each in requests]
+        keys = [method.key(each, (), None) for each in requests]
         assert [[a == b for b in keys] for a in keys] == [[a == b for b in requests] for a in requests]
 
 
@@ -152,7 +152,7 @@ def test_no_two_methods_share_a_key(values: list[tuple[str, str]]) -> None:
         for other in templates[position + 1 :]:
             both = methods({"Name": public(one, "id", "locale"), "OtherName": public(other, "id", "locale")})
             requests = [keys_pb2.Named(id=a, locale=b) for a, b in values]
-            first, second = ({method.key(each, list) for each in requests} for method in both.values())
+            first, second = ({method.key(each, (), None) for each in requests} for method in both.values())
             assert first & second <= {None}
 
 
@@ -169,6 +169,44 @@ def test_an_earlier_interceptor_sees_messages_and_keeps_its_metadata(serve: Serv
         done = call("Get", id=item)
         assert (done.result().text, dict(done.initial_metadata())["early"]) == ("Teapot!", "1")
         assert dict(done.trailing_metadata()) == {"late": "2", "cache-status": f"cacheservice; {source}"}
+
+
+class Rewritten:
+    """A context whose `authorization` is the header `x-wrapped`, if the call has that."""
+
+    def __init__(self, context: Any) -> None:
+        self._context = context
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    def invocation_metadata(self) -> Any:
+        if (user := dict(sent := self._context.invocation_metadata()).get("x-wrapped")) is None:
+            return sent
+        return [("Authorization", user)] if user else []
+
+
+@pytest.mark.parametrize("header", ["x-wrapped", "x-verified"])
+def test_vary_follows_the_details_and_a_wrapped_context(serve: Serve, item: str, header: str) -> None:
+    wrapper = wrapping(lambda handler, request, context: handler(request, Rewritten(context)))
+    call = serve(lambda *_: pb.Answer(text=secrets.token_hex()), Authentication(), wrapper)
+
+    def text(verified: str, *claimed: str) -> Any:
+        headers = [(header, verified), *(("authorization", each) for each in claimed)]
+        return call("Search", *headers, id=item).result().text
+
+    assert text("ann") == text("ann") != text("bob")
+    assert text("bob", "bob") == text("bob", "bob") != text("ann", "bob")
+    assert text("", "bob") != text("", "bob"), "a call whose header was removed bypasses the cache"
+
+
+def test_a_header_that_is_masked_in_the_details_still_keeps_callers_apart(serve: Serve, item: str) -> None:
+    def handler(_: pb.Ask, context: Any) -> pb.Answer:
+        return pb.Answer(text=dict(context.invocation_metadata())["authorization"])
+
+    call = serve(handler, Authentication())
+    for user in "ann", "bob":
+        assert call("Search", ("authorization", user), ("x-verified", "***"), id=item).result().text == user
 
 
 def swallows_its_abort(_: pb.Ask, context: Any) -> pb.Answer:
