@@ -61,7 +61,7 @@ FETCH_WINDOW_SECONDS: Final = 86_400
 FETCH_SECONDS: Final = 60
 """For how long a node or a client tries to fetch the lost result of a pop."""
 KEPT_RESULT_SECONDS: Final = 600
-"""For how long nodes keep the results of pops when one is excluded. A blocking pop fetches for as long."""
+"""For how long nodes keep a pop's result that is not acknowledged. A blocking pop fetches for as long."""
 
 MAX_COMBINED: Final = 1_000
 """Maximum number of rows in a message that combines the requests of several callers."""

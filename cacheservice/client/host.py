@@ -23,6 +23,8 @@ class Pop:
     """A pop of a list, which can be undone until its elements have reached the caller."""
 
     request: driver_pb2.ListPopRequest
+    operation: Operation
+    """The request as an operation, which has its request id once it is sent."""
     response: Any = None
     """The future of the response, or the Call of a blocking client; None until the request is sent."""
     sequence: int = 0

@@ -195,7 +195,10 @@ def test_a_burst_of_pops_waits_before_it_takes_large_elements(size: int, is_serv
 @pytest.mark.slow
 @pytest.mark.parametrize("pop", ["ListPop", "RPOP {q}list"])
 @pytest.mark.parametrize("also_paused", ["", "replica primary"])
-def test_large_jobs_of_other_workers_do_not_displace_an_awaited_result(pop: str, also_paused: str) -> None:
+@pytest.mark.parametrize("others_acknowledge", [True, False])
+def test_large_jobs_of_other_workers_do_not_displace_an_awaited_result(
+    pop: str, also_paused: str, others_acknowledge: bool
+) -> None:
     """While a caller's node pauses, others pop more than the records and their copies can hold."""
 
     async def play(world: World) -> None:
@@ -206,8 +209,10 @@ def test_large_jobs_of_other_workers_do_not_displace_an_awaited_result(pop: str,
             request = pb.ListPushRequest(key="{q}list", elements=[b"job-1".ljust(600_000)])
             await primary.serve(collections.decode(request), TIMEOUT_MS)
 
-        async def take(node: SimNode) -> list[bytes]:
-            [result] = await node.serve(operation_of(pop, 0), TIMEOUT_MS)
+        async def take(node: SimNode, own_id: int = 0) -> list[bytes]:
+            operation = operation_of("ListPop" if own_id else pop, 0)
+            operation.request_id = own_id or operation.request_id
+            [result] = await node.serve(operation, TIMEOUT_MS)
             assert not isinstance(result, CacheServiceError), result
             return jobs_in(result)
 
@@ -219,9 +224,9 @@ def test_large_jobs_of_other_workers_do_not_displace_an_awaited_result(pop: str,
         world.delays.clear()
         pause = asyncio.ensure_future(world.stand_still(other, 50))
         taken = []
-        for _ in range(130):
+        for number in range(130):
             await push()
-            taken += await take(primary)
+            taken += await take(primary, 0 if others_acknowledge else 10**9 + number)
         assert not pause.done()
         for role in also_paused.split():
             await world.stand_still(roles[role], 7)
@@ -232,6 +237,31 @@ def test_large_jobs_of_other_workers_do_not_displace_an_awaited_result(pop: str,
         await world.until_whole(120)
         assert len(taken) == 132
         assert await call(primary, "LLEN {q}list") == b":7\r\n"
+
+    simulate(0, 3, play, has_disks=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pause", [0, 7])
+def test_a_burst_of_redis_workers_takes_no_more_than_the_holders_can_keep(pause: int) -> None:
+    """The jobs are larger than all records together, and the results are slow to arrive."""
+
+    async def play(world: World) -> None:
+        primary, _, other = roles_of(world).values()
+        for _ in range(150):
+            request = pb.ListPushRequest(key="{q}list", elements=[b"job-1".ljust(500_000)])
+            await primary.serve(collections.decode(request), TIMEOUT_MS)
+        world.delays[other.node_id, primary.node_id] = 0.05
+        pops = [other.spawn(other.serve(operation_of("RPOP {q}list", 0), TIMEOUT_MS)) for _ in range(150)]
+        await asyncio.sleep(0.03)
+        if pause:
+            await world.stand_still(other, pause)
+        results = [result for [result] in await asyncio.gather(*pops)]
+        await world.until_whole(120)
+        assert not [each for each in results if isinstance(each, OutcomeUnknown)]
+        taken = sum(len(jobs_in(each)) for each in results)
+        assert await call(primary, "LLEN {q}list") == b":%d\r\n" % (150 - taken)
+        assert taken > 0 if pause else taken == 150
 
     simulate(0, 3, play, has_disks=False)
 

@@ -21,6 +21,7 @@ from cacheservice.client.batching.batch import (
     NonIdempotentBatch,
     Operation,
     OperationBatch,
+    PopBatch,
     ReadBatch,
     ReleaseLease,
     RevocationBatch,
@@ -369,6 +370,8 @@ def _batch_type(rpc: flat.Rpc, request: Any) -> type[OperationBatch]:
     name = rpc.field
     if not rpc.has_attempt:
         return OperationBatch if name == "release" else LookupBatch
+    if name == "list_pop":
+        return PopBatch
     if name == "set":  # A lease works only once, so it is no obstacle.
         is_repeatable = request.WhichOneof("condition") is None
     elif name == "delete":  # With a cause it is the client's own, and nobody asks for the outcome.

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from math import inf
 from time import monotonic
 from typing import Any, Final, Unpack
 
+from cacheservice.client.batching.batch import Operation, UpkeepBatch
 from cacheservice.client.batching.callers import Future
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.channel import MAX_MESSAGE_BYTES
 from cacheservice.client.collections.collection import (
     PAGE_SIZE,
@@ -44,6 +47,7 @@ from cacheservice.errors import (
     format_key,
 )
 from cacheservice.v1 import collections_pb2 as pb
+from cacheservice.wire import pop_ids
 
 _BEYOND_THE_END: Final = 2**31 - 1
 """A position for requests that need only the list's size, and no element, which may be large."""
@@ -135,14 +139,16 @@ class ValueList(Collection[Value]):
         return Popped(True, 0, 0, 0, [])
 
     async def _pop(self, request: driver_pb2.ListPopRequest, until: float) -> Popped[Value]:
-        pop = Pop(request)
+        pop = Pop(request, RpcOperation(self.key, request))
         try:
             response = await self._response_to(pop, until)
             if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
                 raise OutcomeUnknown(
                     f"elements of {format_key(self.key)} were removed, but the response was lost"
                 )
-            return Popped(*state_of(response), await self._decode_popped(pop, response.elements[:]))
+            elements = response.elements[:]
+            await self._acknowledge(pop.operation, sum(map(len, elements)))
+            return Popped(*state_of(response), await self._decode_popped(pop, elements))
         except (CacheServiceError, GeneratorExit):
             raise  # The pop itself has failed, or the event loop is gone.
         except BaseException:
@@ -159,6 +165,16 @@ class ValueList(Collection[Value]):
             if response is None:
                 raise
             return response
+
+    async def _acknowledge(self, pop: Operation, size: int) -> None:
+        """Lets the nodes drop their copies of a result of `size` bytes. They do that anyway in the end."""
+        pop.is_delivered = True
+        if size >= pop_ids.LARGE_RESULT_BYTES:
+            request = driver_pb2.RevokeRequest(
+                key=self.key, request_id=pop_ids.acknowledgement(pop.request_id)
+            )
+            with suppress(CacheServiceError):
+                await self._client.perform(RpcOperation(self.key, request, upkeep=UpkeepBatch))
 
     async def range(self, first: int = 0, count: int | None = None) -> list[Value]:
         """Returns the elements from the position `first` on: all, or up to `count` (1 to 10,000).

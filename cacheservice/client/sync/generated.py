@@ -16,7 +16,7 @@ from math import inf
 from time import monotonic
 from typing import Any, Generic, Literal, Protocol, Unpack, get_args, overload
 
-from cacheservice.client.batching.batch import Operation
+from cacheservice.client.batching.batch import Operation, UpkeepBatch
 from cacheservice.client.batching.operations import (
     Delete,
     DeleteIfVersion,
@@ -100,6 +100,7 @@ from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import collections_pb2 as pb
 from cacheservice.v1 import topics_pb2
 from cacheservice.v1.cache_pb2 import READ_PREFERENCE_NEAREST
+from cacheservice.wire import pop_ids
 
 
 class SyncCommands(ABC, Generic[Value]):
@@ -928,14 +929,16 @@ class SyncValueList(SyncCollection[Value]):
         return Popped(True, 0, 0, 0, [])
 
     def _pop(self, request: driver_pb2.ListPopRequest, until: float) -> Popped[Value]:
-        pop = Pop(request)
+        pop = Pop(request, RpcOperation(self.key, request))
         try:
             response = self._response_to(pop, until)
             if response.state.outcome == pb.COLLECTION_OUTCOME_ALREADY_DONE:
                 raise OutcomeUnknown(
                     f"elements of {format_key(self.key)} were removed, but the response was lost"
                 )
-            return Popped(*state_of(response), self._decode_popped(pop, response.elements[:]))
+            elements = response.elements[:]
+            self._acknowledge(pop.operation, sum(map(len, elements)))
+            return Popped(*state_of(response), self._decode_popped(pop, elements))
         except (CacheServiceError, GeneratorExit):
             raise
         except BaseException:
@@ -952,6 +955,16 @@ class SyncValueList(SyncCollection[Value]):
             if response is None:
                 raise
             return response
+
+    def _acknowledge(self, pop: Operation, size: int) -> None:
+        """Lets the nodes drop their copies of a result of `size` bytes. They do that anyway in the end."""
+        pop.is_delivered = True
+        if size >= pop_ids.LARGE_RESULT_BYTES:
+            request = driver_pb2.RevokeRequest(
+                key=self.key, request_id=pop_ids.acknowledgement(pop.request_id)
+            )
+            with suppress(CacheServiceError):
+                self._client.perform(RpcOperation(self.key, request, upkeep=UpkeepBatch))
 
     def range(self, first: int = 0, count: int | None = None) -> list[Value]:
         """Returns the elements from the position `first` on: all, or up to `count` (1 to 10,000).

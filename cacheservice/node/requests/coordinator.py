@@ -28,6 +28,7 @@ from cacheservice.node.operations import (
     Operation,
     ReadCollection,
     Result,
+    Revoke,
     Transaction,
     ValueJoin,
     Write,
@@ -48,9 +49,9 @@ from cacheservice.node.requests.batcher import (
     kind_of,
 )
 from cacheservice.node.requests.forwarder import Forwarder
-from cacheservice.node.requests.lost_results import LostResults
-from cacheservice.node.requests.pop_ids import PopIds
+from cacheservice.node.requests.lost_results import ROUND_MS, LostResults
 from cacheservice.node.requests.pop_queues import PopQueues
+from cacheservice.node.requests.pop_slots import PopSlots
 from cacheservice.node.requests.primary import Primary
 from cacheservice.node.requests.routing import (
     MAX_HOPS,
@@ -66,6 +67,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tasks import Tasks, chain
 from cacheservice.telemetry.latency import OWNERS, REPLICAS
 from cacheservice.util.eager_future import EagerFuture, as_eager
+from cacheservice.wire import pop_ids
 
 
 class _Attempt:
@@ -86,21 +88,17 @@ class _Attempt:
 class _Pops:
     """A client's request with pops. `done` gets its results, and cancelling that cancels the `work`."""
 
-    def __init__(
-        self, operations: Sequence[Operation], work: Deferred[list[Result]], began: int, ids: dict[int, int]
-    ) -> None:
+    def __init__(self, operations: Sequence[Operation], work: Deferred[list[Result]], began: int) -> None:
         self.operations = operations
-        self.ids = ids
-        """By position, the ids that the request has taken from `PopIds`."""
         self.began = began
         self.done: EagerFuture[list[Result]] = EagerFuture()
-        self._work = work
+        self.work = work
         self.done.when_done(self._on_done)
 
     def take_results(self) -> list[Result] | None:
         """Returns the results of the finished work; None if it has failed, or the caller has gone."""
         try:
-            results = self._work.result()
+            results = self.work.result()
         except asyncio.CancelledError:
             self.done.future.cancel()
         except Exception as error:
@@ -120,18 +118,9 @@ class _Pops:
                 rows.append(row)
         return rows
 
-    def await_fetch(self, fetch: Deferred[list[Result]]) -> None:
-        self._work = fetch
-        fetch.work.when_done(self._on_fetched)
-
-    def _on_fetched(self, _: object) -> None:
-        results = self.take_results()
-        if results is not None:
-            self.done.deliver(results)
-
     def _on_done(self, _: object) -> None:
         if self.done.cancelled():
-            self._work.future.cancel()
+            self.work.future.cancel()
 
 
 class Coordinator:
@@ -165,7 +154,7 @@ class Coordinator:
         self._forwarder = forwarder
         self._lost_results = LostResults(clock, ownership, router, forwarder)
         self._pop_queues = PopQueues()
-        self._pop_ids = PopIds(process)
+        self._pop_slots = PopSlots(process)
         self.tasks = Tasks()
         self._window = primary.window
         self._batcher = Batcher(self._begin_batch)
@@ -197,7 +186,7 @@ class Coordinator:
                     each.idempotent = False  # An idempotency key would not return the elements.
                     if len(operations) == 1:  # A batch has no room for a late result.
                         return self._queue_pop(each, timeout_ms)
-                    each.request_id = self._pop_ids.take()
+                    each.request_id = self._pop_slots.take_plain()
             elif isinstance(each, ReadCollection) and each.join is not None:
                 has_joins = True
         term = self._router.term_of_attempt(timeout_ms, attempt_ms)
@@ -217,22 +206,29 @@ class Coordinator:
         self, operations: Sequence[Operation], timeout_ms: int, term: int, may_batch: bool
     ) -> MaybeDeferred[list[Result]]:
         """Executes a request whose transactions may pop. One that is sent again keeps its id."""
-        began, ids = self._clock.now_ms(), dict[int, int]()
-        for row, each in enumerate(operations):
+        began = self._clock.now_ms()
+        for each in operations:
             if not (isinstance(each, Transaction) and each.may_pop):
                 continue
-            if each.first_sent_at is None and not self._pop_ids.has_issued(each.request_id):
-                each.request_id = ids[row] = self._pop_ids.take()
+            if each.first_sent_at is None and not pop_ids.has_slot(each.request_id):
+                each.request_id = self._pop_slots.take()
         results = self.route(operations, timeout_ms, MAX_HOPS, term, may_batch)
         if isinstance(results, Deferred):
-            return Deferred(self._with_lost_results(_Pops(operations, results, began, ids), results))
-        self._release_ids(ids, results)
+            return Deferred(self._with_lost_results(_Pops(operations, results, began), results))
+        self._acknowledge(operations, results)
         return results
 
-    def _release_ids(self, ids: dict[int, int], results: list[Result]) -> None:
-        for row, request_id in ids.items():
-            if not isinstance(results[row], CacheServiceError):
-                self._pop_ids.release(request_id)
+    def _acknowledge(self, operations: Sequence[Operation], results: list[Result]) -> None:
+        """Frees the slots of the pops whose results have arrived, and tells the holders of large ones."""
+        for row, each in enumerate(operations):
+            result = results[row]
+            if isinstance(result, CacheServiceError) or not isinstance(each, Write):
+                continue
+            if pop_ids.has_slot(each.request_id):
+                self._pop_slots.release(each.request_id)
+                if result_bytes(each, result) >= pop_ids.LARGE_RESULT_BYTES:
+                    revoke = Revoke(each.key, pop_ids.acknowledgement(each.request_id))
+                    self.spawn(self._forwarder.execute([revoke], timeout_ms=ROUND_MS))
 
     def _queue_pop(self, pop: WriteCollection, timeout_ms: int) -> MaybeDeferred[list[Result]]:
         primary = self._ownership.primary_of(pop.key)
@@ -242,18 +238,17 @@ class Coordinator:
         return self.spawn(self._pop_queues.in_turn(primary, budget, partial(self._begin_pop, primary, pop)))
 
     def _begin_pop(self, primary: str, pop: WriteCollection, timeout_ms: int) -> MaybeDeferred[list[Result]]:
-        began, pop.request_id = self._clock.now_ms(), self._pop_ids.take()
-        ids = {0: pop.request_id}
+        began, pop.request_id = self._clock.now_ms(), self._pop_slots.take()
         try:
             results = self.route([pop], timeout_ms)
         except Exception:
             self._pop_queues.leave(primary, None)
             raise
         if not isinstance(results, Deferred):
-            self._release_ids(ids, results)
+            self._acknowledge([pop], results)
             self._pop_queues.leave(primary, _popped_bytes(pop, results[0]))
             return results
-        done = self._with_lost_results(_Pops([pop], results, began, ids), results)
+        done = self._with_lost_results(_Pops([pop], results, began), results)
         done.when_done(partial(self._end_pop, primary, pop))
         return Deferred(done)
 
@@ -272,11 +267,19 @@ class Coordinator:
         results = pops.take_results()
         if results is None:
             return
-        self._release_ids(pops.ids, results)
+        self._acknowledge(pops.operations, results)
         rows = pops.in_doubt(results)
         if rows:
-            pops.await_fetch(self.spawn(self._lost_results.fetch(pops.operations, results, rows, pops.began)))
+            fetch = self.spawn(self._lost_results.fetch(pops.operations, results, rows, pops.began))
+            fetch.work.when_done(partial(self._on_fetched, pops, rows))
+            pops.work = fetch
         else:
+            pops.done.deliver(results)
+
+    def _on_fetched(self, pops: _Pops, rows: list[int], _: object) -> None:
+        results = pops.take_results()
+        if results is not None:
+            self._acknowledge([pops.operations[row] for row in rows], [results[row] for row in rows])
             pops.done.deliver(results)
 
     def _with_joins(

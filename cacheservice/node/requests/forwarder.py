@@ -26,6 +26,7 @@ from cacheservice.errors import (
     CacheServiceError,
     DeadlineExceeded,
     NotReady,
+    Overloaded,
     Postponed,
     WrongOwner,
     format_key,
@@ -73,6 +74,7 @@ from cacheservice.node.requests.window_queue import BUFFERS, no_room, wait_until
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.tasks import resolve
 from cacheservice.telemetry.latency import OWNERS, WaitingFor
+from cacheservice.wire.pop_ids import POPPED_ELEMENTS
 
 RETRY_MS = (10, 20, 40, 80, 160, 250)
 """Longest pauses before an operation without a reachable primary is routed again; see `Agreement.changed`."""
@@ -156,6 +158,8 @@ class Forwarder:
             if self._clock.now_ms() > until:  # A shorter attempt could leave its outcome unknown.
                 if result.metadata.get("resource") == BUFFERS:
                     return no_room(budget)
+                if result.metadata.get("resource") == POPPED_ELEMENTS:
+                    return Overloaded(result.message, resource=POPPED_ELEMENTS)
                 return DeadlineExceeded("the transaction's turn did not come in time")
             await asyncio.sleep(next(pauses, RETRY_MS[-1]) / 1_000)
             [result] = await self._execute_with_retries(budget, (operation,), NOWHERE)

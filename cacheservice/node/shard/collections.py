@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from cacheservice.errors import (
     InvalidArgument,
+    Overloaded,
     WrongKind,
 )
 from cacheservice.node.collections.edit import Edit, Part, Patch
@@ -42,6 +43,7 @@ from cacheservice.store import (
     value_start,
     version_of,
 )
+from cacheservice.wire.pop_ids import LARGE_RESULT_BYTES, POPPED_ELEMENTS, TOO_MANY_POPS
 
 
 def read(shard: Shard, operation: ReadCollection, now: int) -> CollectionRead:
@@ -80,6 +82,9 @@ def write(shard: Shard, operation: WriteCollection, now: int) -> tuple[Collectio
     if operation.lease_token:
         stored = _open(shard, None, now)
     edit, response = operation.write(stored)
+    is_full = operation.is_pop and not shard.completions.has_room_for_large_pop(operation, now)
+    if is_full and response.ByteSize() >= LARGE_RESULT_BYTES:
+        raise Overloaded(TOO_MANY_POPS, resource=POPPED_ELEMENTS, retry_after_ms="20")
     if edit is None and stored.version and (operation.idempotency_key or _sets_ttl(operation, _head(stored))):
         edit = stored.unchanged()
     if edit is None:

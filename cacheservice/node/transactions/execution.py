@@ -31,6 +31,7 @@ from cacheservice.node.shard.unconfirmed import MAX_LINKED_BYTES
 from cacheservice.node.transactions.keyspace import Item, Keyspace, OnScriptError, transaction_too_large
 from cacheservice.node.transactions.open_keyspace import BeforePage, DropStale, OpenKeyspace
 from cacheservice.store import Packed, pack, value_start, version_of
+from cacheservice.wire.pop_ids import LARGE_RESULT_BYTES, POPPED_ELEMENTS, TOO_MANY_POPS
 
 _GROUP_IS_FULL: Final = "earlier transactions on these keys wait for replicas"
 _NO_RESPONSE: Final = pack_result(TransactionResult([]))
@@ -78,6 +79,9 @@ def execute(
     size += sum([ROW_BYTES + len(key) + item.size for key, item in keyspace.staged.items()])
     if size > room:
         raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()
+    is_large_write = result.size >= LARGE_RESULT_BYTES and len(keyspace.staged) > 0
+    if is_large_write and not shard.completions.has_room_for_large_pop(operation, keyspace.now):
+        raise Postponed(TOO_MANY_POPS, resource=POPPED_ELEMENTS)
     return result, _commit(shard, operation, keyspace, result, undeclared) if operation.writes else []
 
 

@@ -9,15 +9,17 @@ from typing import Any
 import grpc
 import pytest
 
-from cacheservice import Client
+from cacheservice import Client, SyncClient
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
 from cacheservice.errors import AnswerTooLarge, InvalidArgument, TooFewReplicas
 from cacheservice.rpc.http2 import connection
 from cacheservice.v1 import collections_pb2 as typed
+from cacheservice.wire.pop_ids import LARGE_RESULT_BYTES
 from cacheservice.wire.status import from_status
 from tests.stubs import cache_stub, collection_stub
+from tests.unit.server.internals import node_of
 from tests.unit.server.reports import key_on, ring_at
 from tests.unit.server.serving import address_of, channel_to, started, two_settled
 
@@ -291,3 +293,43 @@ async def test_a_pop_is_refused_after_a_response_that_may_have_broken_its_stream
         assert isinstance(from_status(refused.refused), InvalidArgument)
         assert popped.operations.results[0].collection.list_pop.elements == [b"job"]
         assert [sum(map(len, each.get.values)) for each in (before, after)] == [5 * MEGABYTE] * 2
+
+
+def awaited_bytes(server):
+    return node_of(server).shard.completions._awaited_bytes()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [100, 8_000, 200_000])
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_the_holders_drop_the_results_that_have_reached_the_client(size, is_blocking):
+    def pop_all(address):
+        with SyncClient(address, timeout=30) as cache:
+            return [cache.list("jobs").pop() for _ in range(40)]
+
+    async with AsyncExitStack() as stack:
+        servers = await two_settled(stack)
+        cache = await stack.enter_async_context(Client(address_of(servers[0]), timeout=30))
+        await cache.list("jobs").push(*[bytes(size)] * 40)
+        if is_blocking:
+            popped = await asyncio.to_thread(pop_all, address_of(servers[0]))
+        else:
+            popped = [await cache.list("jobs").pop() for _ in range(40)]
+        assert [each.elements for each in popped] == [[bytes(size)]] * 40
+        for server in servers:
+            # The last small result stays, also on a stream that the client used before it knew the ring.
+            assert (0 < awaited_bytes(server) <= 2 * (size + 1_000)) == (size < LARGE_RESULT_BYTES)
+            assert awaited_bytes(server) < 2 * LARGE_RESULT_BYTES
+
+
+@pytest.mark.slow
+async def test_concurrent_large_pops_wait_for_room_in_the_records():
+    async with AsyncExitStack() as stack:
+        servers = await two_settled(stack, max_memory=64 << 20)
+        cache = await stack.enter_async_context(Client(address_of(servers[0]), timeout=30))
+        jobs = [bytes([number]) * 100_000 for number in range(100)]
+        for job in jobs:
+            await cache.list("jobs").push(job)
+        popped = await asyncio.gather(*(cache.list("jobs").pop() for _ in jobs))
+        assert sorted(job for each in popped for job in each.elements) == jobs
+        assert [awaited_bytes(server) for server in servers] == [0, 0]
