@@ -139,7 +139,7 @@ public class CacheServiceException extends RuntimeException {
 
   /** No node could serve the call, or the client is closed. */
   public static class Unavailable extends CacheServiceException {
-    Unavailable(String message) { super("UNAVAILABLE", message); }
+    public Unavailable(String message) { super("UNAVAILABLE", message); }
     Unavailable(String reason, String message) { super(reason, message); }
   }
 
@@ -155,7 +155,7 @@ public class CacheServiceException extends RuntimeException {
 
   /** The thread was interrupted, or the caller's gRPC context was cancelled. */
   public static final class Cancelled extends CacheServiceException {
-    Cancelled(String message) { super("CANCELLED", message); }
+    public Cancelled(String message) { super("CANCELLED", message); }
   }
 
   /** The load was refused, because the key's loads keep failing. Do not query the database instead. */

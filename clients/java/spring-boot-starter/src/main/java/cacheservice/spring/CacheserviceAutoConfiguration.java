@@ -6,7 +6,6 @@ import cacheservice.CacheServiceException.DeadlineExceeded;
 import cacheservice.CacheServiceException.LoadFailed;
 import cacheservice.CacheServiceException.Overloaded;
 import cacheservice.ErrorClassifier;
-import io.grpc.TlsChannelCredentials;
 import io.micrometer.core.instrument.FunctionCounter;
 import io.micrometer.core.instrument.Gauge;
 import io.micrometer.core.instrument.MeterRegistry;
@@ -21,6 +20,7 @@ import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
+import org.springframework.boot.autoconfigure.ssl.SslProperties;
 import org.springframework.boot.cache.autoconfigure.CacheAutoConfiguration;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
 import org.springframework.boot.context.properties.bind.Binder;
@@ -49,7 +49,8 @@ public final class CacheserviceAutoConfiguration {
   @Lazy
   @ConditionalOnMissingBean
   CacheClient cacheserviceClient(
-      CacheserviceProperties properties, ObjectProvider<SslBundles> bundles, ObjectProvider<ErrorClassifier> classifiers) {
+      CacheserviceProperties properties, ObjectProvider<SslBundles> bundles, ObjectProvider<SslProperties> files,
+      ObjectProvider<ErrorClassifier> classifiers, ApplicationContext context) {
     var builder =
         CacheClient.builder(properties.addresses())
             .timeout(properties.timeout())
@@ -58,9 +59,7 @@ public final class CacheserviceAutoConfiguration {
             .token(properties.token());
     classifiers.orderedStream().forEach(builder::classifier);
     if (properties.ssl().bundle() != null) {
-      var managers = bundles.getObject().getBundle(properties.ssl().bundle()).getManagers();
-      var tls = TlsChannelCredentials.newBuilder();
-      builder.tls(tls.keyManager(managers.getKeyManagers()).trustManager(managers.getTrustManagers()).build());
+      builder.tls(RenewedTls.credentials(properties.ssl().bundle(), bundles.getObject(), files.getIfAvailable(), context));
     }
     return builder.classifier(new SpringErrors()).build();
   }

@@ -2,17 +2,20 @@ package cacheservice.spring;
 
 import cacheservice.CacheClient;
 import cacheservice.CacheServiceException;
-import cacheservice.CacheServiceException.*;
 import cacheservice.EntryOptions;
+import cacheservice.Reservation;
+import cacheservice.ValueCodec;
+import cacheservice.spring.Transaction.Writes;
 import java.time.Duration;
+import java.util.List;
+import java.util.Map;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.LongAdder;
-import java.util.function.Predicate;
 import java.util.function.Supplier;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
@@ -22,20 +25,24 @@ import org.springframework.core.ResolvableType;
 import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
 
-/** One of Spring's caches, which is one namespace of the cluster. */
+/** One of Spring's caches, which is one namespace of the cluster. A parameter {@code transaction} is null outside of one. */
 final class CacheserviceCache implements Cache {
   private static final Log LOG = LogFactory.getLog(CacheserviceCache.class);
   private static final long WARNING_NANOS = TimeUnit.SECONDS.toNanos(10);
 
-  final LongAdder hits, misses, puts, removals;
+  final LongAdder hits = new LongAdder(), misses = new LongAdder(), puts = new LongAdder(), removals = new LongAdder();
+  /** The keys whose methods have returned a future that is not complete, and the threads that have called them. */
+  final Map<String, Thread> openFutures = new ConcurrentHashMap<>();
+  final CacheClient client;
+  final ValueFormat format;
+  final Evictions evictions;
+  /** For the result of a method, which expires by default. */
+  final EntryOptions<Object> loadedOptions;
   private final String name;
   private final KeySpelling keys;
   private final Duration timeToLive;
-  private final CacheClient client;
-  private final ValueFormat format;
-  private final Evictions evictions;
-  private final EntryOptions<Object> unleased;
-  private final AtomicLong lastWarning;
+  private final EntryOptions<Object> putOptions;
+  private final AtomicLong lastWarning = new AtomicLong(System.nanoTime() - WARNING_NANOS);
 
   CacheserviceCache(
       String name, CacheserviceProperties properties, CacheClient client, ValueFormat format, Evictions evictions) {
@@ -45,27 +52,8 @@ final class CacheserviceCache implements Cache {
     this.evictions = evictions;
     keys = new KeySpelling(properties.prefix(), name);
     timeToLive = properties.timeToLive(name);
-    unleased = options(ResolvableType.NONE);
-    lastWarning = new AtomicLong(System.nanoTime() - WARNING_NANOS);
-    hits = new LongAdder();
-    misses = new LongAdder();
-    puts = new LongAdder();
-    removals = new LongAdder();
-  }
-
-  private CacheserviceCache(CacheserviceCache cache, ResolvableType type) {
-    name = cache.name;
-    client = cache.client;
-    format = cache.format;
-    evictions = cache.evictions;
-    keys = cache.keys;
-    timeToLive = cache.timeToLive;
-    unleased = options(type);
-    lastWarning = cache.lastWarning;
-    hits = cache.hits;
-    misses = cache.misses;
-    puts = cache.puts;
-    removals = cache.removals;
+    putOptions = options(format.codec(ResolvableType.NONE));
+    loadedOptions = putOptions.loaded();
   }
 
   @Override
@@ -82,94 +70,32 @@ final class CacheserviceCache implements Cache {
     return keys.spell(key);
   }
 
-  private EntryOptions<Object> options(ResolvableType type) {
-    return EntryOptions.of(format.codec(type)).ttl(timeToLive).absentTtl(timeToLive);
+  String prefix() {
+    return keys.start();
+  }
+
+  <T> EntryOptions<T> options(ValueCodec<T> codec) {
+    var options = EntryOptions.of(codec);
+    return timeToLive == null ? options : options.ttl(timeToLive).absentTtl(timeToLive);
+  }
+
+  /** Returns the transaction of this thread, or null. */
+  Transaction transaction() {
+    return ThreadTransactions.current(evictions);
+  }
+
+  boolean isChanged(String key, Transaction transaction) {
+    return transaction != null && transaction.covers(key, prefix());
   }
 
   // Loading
 
-  /** Throws the loader's own exception, or the client's if the load is refused. */
-  Object load(String key, ResolvableType type, Predicate<Object> cacheIf, Callable<?> loader) throws Exception {
-    var load = new Load(key, type, cacheIf);
-    if (load.isChanged) return load.run(loader);
-    try {
-      return load.count(client.getOrLoad(key, load.options, () -> load.run(loader)));
-    } catch (CacheServiceException error) {
-      if (!load.bypasses(error)) throw error;
-      return load.run(loader);
-    }
-  }
-
-  CompletableFuture<Object> loadAsync(
-      String key, ResolvableType type, Predicate<Object> cacheIf, Callable<CompletableFuture<Object>> loader) {
-    var load = new Load(key, type, cacheIf);
-    Supplier<CompletableFuture<Object>> run =
-        () -> {
-          try {
-            return load.run(loader);
-          } catch (Exception error) {
-            return CompletableFuture.failedFuture(error);
-          }
-        };
-    if (load.isChanged) return run.get();
-    var loading = client.getOrLoadAsync(key, load.options, run::get);
-    var result =
-        loading
-            .thenApply(load::count)
-            .exceptionallyCompose(error -> load.bypasses(unwrap(error)) ? run.get() : loading);
-    result.whenComplete((value, error) -> loading.cancel(false));
-    return result;
-  }
-
-  /** One call that may have to run its loader. */
-  private final class Load {
-    final String key;
-    final EntryOptions<Object> options;
-    final TransactionChanges transaction = TransactionChanges.current();
-    final boolean isChanged;
-    final AtomicBoolean hasRun = new AtomicBoolean();
-
-    Load(String key, ResolvableType type, Predicate<Object> cacheIf) {
-      this.key = key;
-      isChanged = transaction != null && transaction.covers(key, keys.start());
-      options =
-          options(type)
-              .unless(
-                  value -> {
-                    boolean isKept = cacheIf.test(value);
-                    if (isKept) puts.increment();
-                    return !isKept;
-                  });
-    }
-
-    <T> T run(Callable<T> loader) throws Exception {
-      hasRun.set(true);
-      misses.increment();
-      if (transaction != null && !isChanged) transaction.onRollback(key, () -> evictions.delete(key));
-      return loader.call();
-    }
-
-    Object count(Object value) {
-      if (!hasRun.get()) hits.increment();
-      return value;
-    }
-
-    /** Returns whether the cache cannot serve this call, although it has no objection to a load. */
-    boolean bypasses(Throwable error) {
-      if (hasRun.get() || !(error instanceof CacheServiceException) || error instanceof Cancelled) return false;
-      if (error instanceof LoadFailed || error instanceof DeadlineExceeded || error instanceof Overloaded) return false;
-      // Spring allows a cached method to call another one with the same cache and key.
-      if (!(error instanceof RecursiveLoad)) warn("is bypassed", error);
-      return true;
-    }
-  }
-
   @Override
   @SuppressWarnings("unchecked")
   public <T> T get(Object key, Callable<T> loader) {
-    String spelled = spell(key);
+    var load = new Load(this, spell(key), ResolvableType.NONE, value -> true, transaction());
     try {
-      return (T) load(spelled, ResolvableType.NONE, value -> true, loader);
+      return (T) load.get(loader);
     } catch (Exception error) {
       // After any other exception, a CacheErrorHandler could have Spring run a load that was refused.
       throw new ValueRetrievalException(key, loader, error);
@@ -179,20 +105,43 @@ final class CacheserviceCache implements Cache {
   @Override
   @SuppressWarnings("unchecked")
   public <T> CompletableFuture<T> retrieve(Object key, Supplier<CompletableFuture<T>> loader) {
-    return (CompletableFuture<T>)
-        loadAsync(spell(key), ResolvableType.NONE, value -> true, () -> (CompletableFuture<Object>) loader.get());
+    var load = new Load(this, spell(key), ResolvableType.NONE, value -> true, transaction());
+    return (CompletableFuture<T>) load.getAsync(new Caller(List.of()), () -> (CompletableFuture<Object>) loader.get());
+  }
+
+  /** Stores a value that was loaded without a lease. */
+  void fill(String key, Object value, Reservation reservation, Transaction transaction) {
+    if (reservation == Reservation.LOST || isChanged(key, transaction)) return;
+    Writes writes = transaction == null ? Writes.NONE : transaction.writes();
+    try {
+      if (writes != Writes.NONE) hold(key, encode(value, ResolvableType.NONE), reservation, transaction, writes);
+      else if (!store(reservation, value, loadedOptions)) reservation.cancel().join();
+    } catch (Exception error) {
+      warn("could not store a value", error);
+    }
+  }
+
+  /** A value that is held back is encoded at once, because its caller may change it. */
+  byte[] encode(Object value, ResolvableType type) throws Exception {
+    return value == null ? null : format.codec(type).encode(value);
+  }
+
+  void hold(String key, byte[] loaded, Reservation reservation, Transaction transaction, Writes writes) {
+    var options = options(ValueCodec.bytes()).loaded();
+    transaction.hold(key, reservation, loaded, writes == Writes.UNKNOWN ? () -> store(reservation, loaded, options) : null);
+  }
+
+  private <T> boolean store(Reservation reservation, T value, EntryOptions<T> options) {
+    boolean isStored = reservation.store(value, options).join();
+    if (isStored) puts.increment();
+    return isStored;
   }
 
   // Reading without a lease
 
-  /** Returns this cache as a method sees it that returns this type: an entry of another type is a miss. */
-  Cache expecting(ResolvableType type) {
-    return new CacheserviceCache(this, type);
-  }
-
   @Override
   public ValueWrapper get(Object key) {
-    return retrieve(key).join();
+    return lookup(spell(key), ResolvableType.NONE, transaction()).join();
   }
 
   @Override
@@ -205,14 +154,20 @@ final class CacheserviceCache implements Cache {
     return (T) value;
   }
 
-  /** A stale entry is a miss, because this caller would not refresh it. */
+  /** Spring runs a method in the thread that completes this future, so a caller that can wait gets a complete one. */
   @Override
   public CompletableFuture<ValueWrapper> retrieve(Object key) {
-    String spelled = spell(key);
-    var transaction = TransactionChanges.current();
-    if (transaction != null && transaction.covers(spelled, keys.start())) return CompletableFuture.completedFuture(null);
+    var caller = new Caller(List.of());
+    var found = lookup(spell(key), ResolvableType.NONE, transaction());
+    if (caller.waits()) found.join();
+    return caller.follow(found);
+  }
+
+  /** A stale entry is a miss, because this caller would not refresh it. */
+  CompletableFuture<ValueWrapper> lookup(String key, ResolvableType type, Transaction transaction) {
+    if (isChanged(key, transaction)) return CompletableFuture.completedFuture(null);
     return client
-        .lookupAsync(spelled, unleased.codec())
+        .lookupAsync(key, format.codec(type))
         .handle(
             (found, error) -> {
               if (error != null) warn("could not be read", unwrap(error));
@@ -224,74 +179,96 @@ final class CacheserviceCache implements Cache {
 
   // Changing
 
+  /** If the new value cannot be stored, the old one must not stay. */
   @Override
   public void put(Object key, Object value) {
     String spelled = spell(key);
-    TransactionChanges.onCommit(spelled, () -> store(spelled, value), () -> evictions.delete(spelled));
-  }
-
-  /** If the new value cannot be stored, the old one must not stay. */
-  private void store(String key, Object value) {
+    Transaction transaction = transaction();
+    if (transaction != null) {
+      replace(spelled, value, putOptions, client.reserveAsync(spelled).join(), transaction);
+      return;
+    }
     try {
       if (client.isAvailable()) {
-        client.set(key, value, unleased);
+        client.set(spelled, value, putOptions);
         puts.increment();
         return;
       }
     } catch (CacheServiceException error) {
       warn("could not store a value", error);
     }
-    evictions.delete(key);
+    evictions.deleteInsteadOfPut(spelled);
   }
 
+  /**
+   * Stores a changed row. If the key has changed since it was reserved, nobody knows which row is the newer one, and it
+   * is evicted. In a transaction the old value goes at once, since the change may have committed by itself.
+   */
+  void replace(String key, Object value, EntryOptions<Object> options, Reservation reservation, Transaction transaction) {
+    if (transaction == null) {
+      if (!store(reservation, value, options)) evictions.delete(key);
+      return;
+    }
+    transaction.evicted(key);
+    Reservation vacated = reservation.vacate().join();
+    if (vacated == Reservation.LOST) evictions.delete(key);
+    else transaction.hold(key, vacated, null, () -> store(vacated, value, options));
+  }
+
+  /** It does not wait for a commit, since its entry may be a lock. */
   @Override
   public ValueWrapper putIfAbsent(Object key, Object value) {
     String spelled = spell(key);
+    var options = options(format.codecOfAdded());
     for (int attempt = 0; attempt < 3; attempt++) {
-      if (client.setIfAbsent(spelled, value, unleased)) {
+      if (client.setIfAbsent(spelled, value, options)) {
         puts.increment();
         return null;
       }
-      var found = client.lookup(spelled, unleased.codec());
+      var found = client.lookup(spelled, options.codec());
       if (found.isPresent()) return new SimpleValueWrapper(found.get().value());
+      Reservation reservation = client.reserveAsync(spelled).join();
+      if (reservation.isVacant() && store(reservation, value, options)) return null;
     }
     throw new IllegalStateException(spelled + " keeps changing");
   }
 
   @Override
   public void evict(Object key) {
-    String spelled = spell(key);
+    evictIfPresent(key);
+  }
+
+  @Override
+  public boolean evictIfPresent(Object key) {
+    return evict(spell(key), transaction());
+  }
+
+  boolean evict(String key, Transaction transaction) {
     removals.increment();
-    Runnable delete = () -> evictions.delete(spelled);
-    TransactionChanges.onCommit(spelled, delete, delete);
+    if (transaction != null) transaction.evicted(key);
+    return evictions.delete(key);
   }
 
   @Override
   public void clear() {
-    Runnable clear = () -> evictions.clear(keys.start());
-    TransactionChanges.onCommit(keys.start(), clear, clear);
-  }
-
-  // These two act at once. In a transaction they act again at its end, since a reader may have cached the old row.
-
-  @Override
-  public boolean evictIfPresent(Object key) {
-    if (TransactionChanges.current() != null) evict(key);
-    else removals.increment();
-    return evictions.delete(spell(key));
+    invalidate();
   }
 
   @Override
   public boolean invalidate() {
-    if (TransactionChanges.current() != null) clear();
-    return evictions.clear(keys.start());
+    return clear(transaction());
   }
 
-  private static Throwable unwrap(Throwable error) {
-    return error instanceof CompletionException ? error.getCause() : error;
+  boolean clear(Transaction transaction) {
+    if (transaction != null) transaction.cleared(prefix());
+    return evictions.clear(prefix());
   }
 
-  private void warn(String what, Throwable error) {
+  static Throwable unwrap(Throwable error) {
+    return error instanceof CompletionException && error.getCause() != null ? error.getCause() : error;
+  }
+
+  void warn(String what, Throwable error) {
     if (System.nanoTime() - lastWarning.get() < WARNING_NANOS) return;
     lastWarning.set(System.nanoTime());
     LOG.warn("the cache " + name + " " + what + ": " + error.getMessage());

@@ -11,6 +11,7 @@ import org.springframework.boot.autoconfigure.AutoConfigurationPackages;
 import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
 import org.springframework.context.ApplicationContext;
+import org.springframework.context.Lifecycle;
 import org.springframework.util.ClassUtils;
 
 /**
@@ -34,7 +35,7 @@ public final class CacheserviceCacheManager implements CacheManager, AutoCloseab
     if (AutoConfigurationPackages.has(beans)) packages.addAll(AutoConfigurationPackages.get(beans));
     boolean hasHibernate = ClassUtils.isPresent("org.hibernate.Hibernate", getClass().getClassLoader());
     format = new ValueFormat(packages, context.getClassLoader(), hasHibernate ? new HibernateValues(context) : null);
-    evictions = new Evictions(client);
+    evictions = new Evictions(client, format, () -> !(context instanceof Lifecycle lifecycle) || lifecycle.isRunning());
     properties.caches().keySet().forEach(this::getCache);
   }
 

@@ -13,7 +13,7 @@ import org.springframework.boot.convert.DurationUnit;
  *
  * @param addresses Addresses of one or more nodes, as host:port. The client finds the others.
  * @param prefix Put before the name of each cache, with a slash, so that two services' caches do not mix.
- * @param timeToLive How long an entry is fresh. Zero means the default of the namespace, or else for ever.
+ * @param timeToLive How long an entry is fresh. If the namespace has no default, zero means for ever, and none means about a day for a method's result.
  * @param caches Settings of individual caches, by name.
  * @param allowedPackages Packages whose classes may be cached, besides JPA entities and the application's own package.
  * @param timeout How long a call to the cache may take, with its retries.
@@ -25,7 +25,7 @@ import org.springframework.boot.convert.DurationUnit;
 public record CacheserviceProperties(
     List<String> addresses,
     @DefaultValue("") String prefix,
-    @DefaultValue("0s") @DurationUnit(ChronoUnit.SECONDS) Duration timeToLive,
+    @DurationUnit(ChronoUnit.SECONDS) Duration timeToLive,
     @DefaultValue Map<String, CacheSettings> caches,
     @DefaultValue List<String> allowedPackages,
     @DefaultValue("2s") @DurationUnit(ChronoUnit.SECONDS) Duration timeout,
@@ -56,6 +56,7 @@ public record CacheserviceProperties(
    */
   public record Tls(String bundle, String serverName) {}
 
+  /** Returns null if none is set. */
   Duration timeToLive(String cache) {
     CacheSettings own = caches.get(cache);
     return own == null || own.timeToLive() == null ? timeToLive : own.timeToLive();

@@ -1,14 +1,17 @@
 package cacheservice.spring;
 
-import io.grpc.Context;
 import java.lang.reflect.Method;
+import java.util.ArrayList;
 import java.util.Collection;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.function.Predicate;
+import java.util.function.Function;
+import java.util.stream.Stream;
 import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.aop.ProxyMethodInvocation;
 import org.springframework.aop.framework.AopProxyUtils;
@@ -18,6 +21,7 @@ import org.springframework.cache.Cache;
 import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.cache.interceptor.CacheOperation;
 import org.springframework.cache.interceptor.CacheOperationInvoker;
+import org.springframework.cache.interceptor.CachePutOperation;
 import org.springframework.cache.interceptor.CacheableOperation;
 import org.springframework.context.expression.AnnotatedElementKey;
 import org.springframework.core.GenericTypeResolver;
@@ -27,8 +31,6 @@ import org.springframework.core.ReactiveAdapterRegistry;
 import org.springframework.core.ResolvableType;
 import org.springframework.core.task.TaskDecorator;
 import org.springframework.util.ObjectUtils;
-import reactor.core.publisher.Flux;
-import reactor.core.publisher.Mono;
 
 /**
  * Runs a {@code @Cacheable} method as the loader of its key, also without {@code sync}.
@@ -36,10 +38,12 @@ import reactor.core.publisher.Mono;
  * <p>Spring's interceptor calls {@code get}, then the method, and {@code put} only if there is something to store. A
  * cache therefore never learns that a load has failed, and could not end its lease. This subclass takes over the
  * methods whose only operation reads one of our caches. Spring still evaluates their expressions, and handles all
- * other methods.
+ * other methods, through an {@link OperationCache} for each of their caches.
  */
 @SuppressWarnings("serial")
 final class LoadingCacheInterceptor extends CacheInterceptor {
+  private static final ThreadLocal<SpringsCall> STARTING = new ThreadLocal<>();
+
   private final Map<AnnotatedElementKey, ResolvableType> valueTypes = new ConcurrentHashMap<>();
   private final BeanFactory beans;
   private List<TaskDecorator> decorators;
@@ -60,7 +64,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
   }
 
   /**
-   * A method with a future or a publisher runs in another thread, where aspects must find the invocation too. It runs
+   * A method with a future or a publisher may run in another thread, where aspects must find the invocation too. It runs
    * again for each subscription, and an invocation that proceeds twice would skip the remaining interceptors.
    */
   @Override
@@ -87,32 +91,31 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
   protected Object execute(CacheOperationInvoker invoker, Object target, Method method, Object[] arguments) {
     Class<?> targetClass = AopProxyUtils.ultimateTargetClass(target);
     var operations = started ? getCacheOperationSource().getCacheOperations(method, targetClass) : null;
-    if (operations != null
-        && operations.size() == 1
+    if (operations == null) return super.execute(invoker, target, method, arguments);
+    if (operations.size() == 1
         && operations.iterator().next() instanceof CacheableOperation operation
         && !KotlinDetector.isSuspendingFunction(method)) {
-      var call = new Call(getCacheOperationMetadata(operation, method, targetClass), arguments, target);
-      if (call.cache != null) return call.run(invoker, valueType(method, targetClass));
+      var call = new Operation(getCacheOperationMetadata(operation, method, targetClass), arguments, target);
+      if (call.onlyCache() != null) return call.load(invoker, valueType(method, targetClass));
     }
-    return super.execute(invoker, target, method, arguments);
+    return new SpringsCall(method).execute(invoker, target, method, arguments);
   }
 
-  /** The methods that Spring handles must not get an entry of another type either. */
+  /** Spring asks for those of a call before it does anything else. */
   @Override
   protected CacheOperationContext getOperationContext(
       CacheOperation operation, Method method, Object[] arguments, Object target, Class<?> targetClass) {
-    if (!(operation instanceof CacheableOperation)) {
-      return super.getOperationContext(operation, method, arguments, target, targetClass);
+    var context = new Operation(getCacheOperationMetadata(operation, method, targetClass), arguments, target);
+    SpringsCall call = STARTING.get();
+    if (call != null) {
+      context.useViews(valueType(method, targetClass), call.caller);
+      call.operations.add(context);
     }
-    ResolvableType type = valueType(method, targetClass);
-    return new CacheOperationContext(getCacheOperationMetadata(operation, method, targetClass), arguments, target) {
-      @Override
-      protected Collection<? extends Cache> getCaches() {
-        return super.getCaches().stream()
-            .map(cache -> cache instanceof CacheserviceCache ours ? ours.expecting(type) : cache)
-            .toList();
-      }
-    };
+    return context;
+  }
+
+  private static boolean isAsync(Class<?> declared) {
+    return CompletableFuture.class.isAssignableFrom(declared) || ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared) != null;
   }
 
   /** Returns the type of what is cached, which is the content of an Optional, a future or a publisher. */
@@ -138,68 +141,147 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     }
   }
 
-  private final class Call extends CacheOperationContext {
-    final CacheserviceCache cache;
-
-    Call(CacheOperationMetadata metadata, Object[] arguments, Object target) {
-      super(metadata, arguments, target);
-      cache = getCaches().size() == 1 && getCaches().iterator().next() instanceof CacheserviceCache ours ? ours : null;
-    }
-
-    @SuppressWarnings("unchecked")
-    Object run(CacheOperationInvoker invoker, ResolvableType type) {
-      if (!isConditionPassing(null)) return invoker.invoke();
-      Object key = generateKey(null);
-      if (key == null) {
-        throw new IllegalArgumentException(
-            "the key of " + getOperation() + " is null. If it names a parameter, compile with -parameters");
-      }
-      Class<?> declared = getMethod().getReturnType();
-      if (declared == CompletableFuture.class) {
-        var method = new CallersThread(invoker, decorators);
-        return cache.loadAsync(
-            cache.spell(key), type, this::canPutToCache, () -> (CompletableFuture<Object>) proceed(method));
-      }
-      ReactiveAdapter adapter = ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared);
-      if (adapter != null) {
-        var method = new CallersThread(invoker, decorators);
-        return Reactive.load(cache, cache.spell(key), type, this::canPutToCache, adapter, method);
-      }
-      boolean optional = declared == Optional.class;
-      try {
-        Object value =
-            cache.load(cache.spell(key), type, this::canPutToCache, () -> ObjectUtils.unwrapOptional(proceed(invoker)));
-        return optional && !(value instanceof Optional) ? Optional.ofNullable(value) : value;
-      } catch (RuntimeException error) {
-        throw error;
-      } catch (Exception error) {
-        throw new CacheOperationInvoker.ThrowableWrapper(error);
-      }
+  private static Object wrapping(Callable<?> call) {
+    try {
+      return call.call();
+    } catch (RuntimeException error) {
+      throw error;
+    } catch (Exception error) {
+      throw new CacheOperationInvoker.ThrowableWrapper(error);
     }
   }
 
-  /** A class of its own, because Reactor may be absent. */
-  private static final class Reactive {
-    /** Each subscription reads the cache, and the method runs with its subscriber's context. */
-    static Object load(
-        CacheserviceCache cache, String key, ResolvableType type, Predicate<Object> cacheIf,
-        ReactiveAdapter adapter, CacheOperationInvoker invoker) {
-      Flux<Object> method = Mono.fromCallable(() -> proceed(invoker)).flatMapMany(adapter::toPublisher);
-      boolean many = adapter.isMultiValue();
-      Mono<Object> loader = many ? method.collectList().cast(Object.class) : method.singleOrEmpty();
-      // The client recognises a nested load by gRPC's context, which Reactor would not carry to other threads.
-      Mono<Object> value =
-          Mono.deferContextual(subscriber -> {
-            Context enclosing = subscriber.getOrDefault(Reactive.class, Context.current());
-            Context previous = enclosing.attach();
-            try {
-              return Mono.fromFuture(cache.loadAsync(key, type, cacheIf, () ->
-                  loader.contextWrite(own -> own.putAll(subscriber).put(Reactive.class, Context.current())).toFuture()));
-            } finally {
-              enclosing.detach(previous);
-            }
-          });
-      return adapter.fromPublisher(many ? value.flatMapIterable(list -> (List<?>) list) : value);
+  /** One annotation of one call. */
+  private final class Operation extends CacheOperationContext {
+    private final CacheOperationMetadata metadata;
+    private final Object[] arguments;
+    private List<Cache> views;
+
+    Operation(CacheOperationMetadata metadata, Object[] arguments, Object target) {
+      super(metadata, arguments, target);
+      this.metadata = metadata;
+      this.arguments = arguments;
+    }
+
+    /** Returns one whose caches and expressions are evaluated anew, in this thread. */
+    private Operation again() {
+      return new Operation(metadata, arguments, getTarget());
+    }
+
+    CacheserviceCache onlyCache() {
+      return getCaches().size() == 1 && getCaches().iterator().next() instanceof CacheserviceCache ours ? ours : null;
+    }
+
+    @SuppressWarnings("unchecked")
+    Object load(CacheOperationInvoker invoker, ResolvableType type) {
+      if (!isConditionPassing(null)) return invoker.invoke();
+      Object generated = generateKey(null);
+      if (generated == null) {
+        throw new IllegalArgumentException(
+            "the key of " + getOperation() + " is null. If it names a parameter, compile with -parameters");
+      }
+      CacheserviceCache cache = onlyCache();
+      String key = cache.spell(generated);
+      Function<Transaction, Load> load = transaction -> new Load(cache, key, type, this::canPutToCache, transaction);
+      Class<?> declared = getMethod().getReturnType();
+      if (declared == CompletableFuture.class) {
+        var caller = new Caller(decorators);
+        return load.apply(cache.transaction()).getAsync(caller, () -> {
+          if (!caller.waits()) requireKey(cache, key);
+          return (CompletableFuture<Object>) proceed(invoker);
+        });
+      }
+      ReactiveAdapter adapter = ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared);
+      if (adapter != null) {
+        return Publishers.load(cache, load, new Caller(decorators), adapter, () -> {
+          requireKey(cache, key);
+          return proceed(invoker);
+        });
+      }
+      Object value = wrapping(() -> load.apply(cache.transaction()).get(() -> ObjectUtils.unwrapOptional(proceed(invoker))));
+      return declared == Optional.class && !(value instanceof Optional) ? Optional.ofNullable(value) : value;
+    }
+
+    /** A key that comes out differently here shows that the method would run for somebody else, such as the default tenant. */
+    private void requireKey(CacheserviceCache cache, String key) {
+      Operation here = again();
+      if (here.getCaches().contains(cache) && key.equals(cache.spell(here.generateKey(null)))) return;
+      throw new IllegalStateException(
+          "the key of " + getMethod() + " has changed between the call and the method's turn to run. If it depends on a"
+              + " thread-local variable, register that with Micrometer's ContextRegistry, or pass it as an argument");
+    }
+
+    void useViews(ResolvableType type, Caller caller) {
+      boolean isCacheable = getOperation() instanceof CacheableOperation;
+      views =
+          getCaches().stream()
+              .<Cache>map(cache -> cache instanceof CacheserviceCache ours ? new OperationCache(ours, type, isCacheable, caller) : cache)
+              .toList();
+    }
+
+    @Override
+    protected Collection<? extends Cache> getCaches() {
+      return views != null ? views : super.getCaches();
+    }
+
+    Stream<OperationCache> ourViews() {
+      return views.stream().filter(OperationCache.class::isInstance).map(OperationCache.class::cast);
+    }
+
+    /** A put without a reservation becomes an eviction: if its key is only known afterwards, or an event loop would wait. */
+    void reserve() {
+      CacheOperation operation = getOperation();
+      boolean isPut = operation instanceof CachePutOperation && !operation.getKey().contains("#result") && !Caller.isEventLoop();
+      if (!(isPut || operation instanceof CacheableOperation && isConditionPassing(null))) return;
+      ourViews().forEach(view -> {
+        String key;
+        try {
+          key = view.cache.spell(Objects.requireNonNull(again().generateKey(null)));
+        } catch (RuntimeException needsTheMethod) {
+          return;
+        }
+        view.reserve(key);
+      });
+    }
+  }
+
+  /** A call whose method Spring runs, between its reads and its changes of the caches. */
+  private final class SpringsCall {
+    final List<Operation> operations = new ArrayList<>();
+    final Caller caller;
+
+    SpringsCall(Method method) {
+      caller = isAsync(method.getReturnType()) ? new Caller(decorators) : null;
+    }
+
+    Object execute(CacheOperationInvoker invoker, Object target, Method method, Object[] arguments) {
+      CacheOperationInvoker guarded = () -> caller == null ? run(invoker) : wrapping(() -> caller.call(() -> run(invoker)));
+      SpringsCall outer = STARTING.get();
+      STARTING.set(this);
+      boolean isOver = true;
+      try {
+        Object result = LoadingCacheInterceptor.super.execute(guarded, target, method, arguments);
+        if (result == null || !isAsync(result.getClass())) return result;
+        isOver = false;
+        return result instanceof CompletableFuture ? result : Publishers.inTransactionOfSubscriber(result, views());
+      } finally {
+        STARTING.set(outer);
+        if (isOver) views().forEach(OperationCache::release);
+      }
+    }
+
+    private Object run(CacheOperationInvoker invoker) {
+      for (Operation operation : operations) {
+        if (caller != null && !caller.waits()) {
+          operation.ourViews().filter(view -> view.readKey() != null).forEach(view -> operation.requireKey(view.cache, view.readKey()));
+        }
+        operation.reserve();
+      }
+      return invoker.invoke();
+    }
+
+    private List<OperationCache> views() {
+      return operations.stream().flatMap(Operation::ourViews).toList();
     }
   }
 }

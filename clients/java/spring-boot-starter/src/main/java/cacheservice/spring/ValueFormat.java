@@ -44,6 +44,7 @@ final class ValueFormat {
   /** Tells our entries from those of other writers, and from another version of this format. */
   private static final int MAGIC = 0xCA5E0002;
 
+  private static final byte ADDED = 0x1F;
   private static final int MAX_DEPTH = 400;
   private static final int MAX_BYTES = 64 << 20;
   private static final Set<Class<?>> JDK_VALUES =
@@ -87,6 +88,28 @@ final class ValueFormat {
           return bytes;
         },
         bytes -> require(expected, decode(bytes)));
+  }
+
+  /** Marks the entries of putIfAbsent with a byte after the value, which readers ignore. */
+  ValueCodec<Object> codecOfAdded() {
+    ValueCodec<Object> plain = codec(ResolvableType.NONE);
+    return ValueCodec.of(
+        value -> {
+          byte[] bytes = plain.encode(value), marked = Arrays.copyOf(bytes, bytes.length + 1);
+          marked[bytes.length] = ADDED;
+          return marked;
+        },
+        plain::decode);
+  }
+
+  boolean isAdded(byte[] bytes) {
+    if (bytes.length == 0 || bytes[bytes.length - 1] != ADDED) return false;
+    try {
+      decode(Arrays.copyOf(bytes, bytes.length - 1));
+      return true;
+    } catch (RuntimeException partOfTheValue) {
+      return false;
+    }
   }
 
   private static Object require(ResolvableType type, Object value) {

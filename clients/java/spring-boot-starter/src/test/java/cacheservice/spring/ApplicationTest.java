@@ -116,14 +116,15 @@ class ApplicationTest {
   }
 
   @Test
-  void aRollbackLeavesNothingOfItsTransaction() throws Exception {
+  void aRollbackLeavesNothingOfItsTransaction() {
     shop.put(id, "old");
     transactions.executeWithoutResult(status -> {
       shop.put(id, "uncommitted");
+      owners.saveAndFlush(new Owner(4, "Di", null));
       cache("products").get("inserted", () -> "uncommitted");
       status.setRollbackOnly();
     });
-    assertThat(shop.plain(id, NO_QUERY)).isEqualTo("old");
+    assertThat(cache("products").get(id)).isNull();
     assertThat(cache("products").get("inserted")).isNull();
 
     var nested = new TransactionTemplate(new JdbcTransactionManager(application.getBean(javax.sql.DataSource.class)));
@@ -133,6 +134,19 @@ class ApplicationTest {
       inner.setRollbackOnly();
     }));
     assertThat(readElsewhere("old")).isEqualTo("old");
+  }
+
+  @Test
+  void anEntityThatIsChangedButNotFlushedIsNotShared() {
+    transactions.executeWithoutResult(status -> {
+      Owner ada = owners.getReferenceById(1L);
+      cache("owners").get("before", ada::getName);
+      ada.setName("Eve");
+      assertThat(cache("owners").get("after", ada::getName)).isEqualTo("Eve");
+      status.setRollbackOnly();
+    });
+    assertThat(cache("owners").get("before", String.class)).isEqualTo("Ada");
+    assertThat(cache("owners").get("after")).isNull();
   }
 
   @Test

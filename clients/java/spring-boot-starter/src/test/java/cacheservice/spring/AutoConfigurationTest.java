@@ -1,14 +1,21 @@
 package cacheservice.spring;
 
+import static java.nio.file.StandardCopyOption.REPLACE_EXISTING;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.awaitility.Awaitility.await;
 
+import cacheservice.CacheClient;
 import cacheservice.CacheServiceException.PermissionDenied;
 import cacheservice.KeyTemplate;
+import cacheservice.ValueCodec;
 import cacheservice.spring.shop.Shop;
 import java.io.File;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import java.util.stream.Collectors;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
@@ -19,11 +26,13 @@ import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
 import org.springframework.boot.autoconfigure.ssl.SslAutoConfiguration;
 import org.springframework.boot.cache.autoconfigure.CacheAutoConfiguration;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
 import org.springframework.cache.annotation.Cacheable;
 import org.springframework.cache.annotation.EnableCaching;
 import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
 import org.springframework.cache.support.NoOpCacheManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 class AutoConfigurationTest {
   @EnableCaching
@@ -67,22 +76,38 @@ class AutoConfigurationTest {
       return System.nanoTime();
     }
 
+    @Cacheable("minimal")
+    public CompletableFuture<Long> later() {
+      return CompletableFuture.completedFuture(System.nanoTime());
+    }
+
     public static void main(String[] arguments) {
       try (var context = SpringApplication.run(Minimal.class, arguments)) {
         Minimal bean = context.getBean(Minimal.class);
         assertThat(bean.now("a")).isEqualTo(bean.now("a"));
         assertThatThrownBy(() -> bean.now(1)).isInstanceOf(IllegalStateException.class);
         assertThatThrownBy(() -> bean.now(bean)).hasMessageContaining("no stable spelling");
+        assertThat(bean.later().join()).isEqualTo(bean.later().join());
+        Cache cache = context.getBean(CacheManager.class).getCache("minimal");
+        var transactions = new TransactionTemplate(new TransactionTest.Opaque());
+        assertThat(transactions.<Long>execute(status -> bean.now("b"))).isEqualTo(bean.now("b"));
+
+        // This process is a script: it may end before it can repeat an eviction.
+        assertThatThrownBy(() -> transactions.executeWithoutResult(status -> {
+          cache.evict("a");
+          context.getBean(CacheClient.class).close();
+        })).hasMessageContaining("this process may end");
+        assertThatThrownBy(() -> cache.evict("a")).hasMessageContaining("this process may end");
       }
     }
   }
 
   @Test
-  void theOptionalLibrariesMayBeAbsent() throws Exception {
+  void aScriptNeedsNoOptionalLibrariesAndLearnsOfFailedEvictions() throws Exception {
     String classPath =
         Stream.of(System.getProperty("java.class.path").split(File.pathSeparator))
             .filter(jar -> !Path.of(jar).getFileName().toString()
-                .matches(".*(hibernate|persistence|react|micrometer-core|data-|web|servlet|tomcat).*"))
+                .matches(".*(hibernate|persistence|react|micrometer-core|context-propagation|jdbc|r2dbc|spring-orm|data-|web|servlet|tomcat).*"))
             .collect(Collectors.joining(File.pathSeparator));
     var process =
         new ProcessBuilder("java", "-XX:TieredStopAtLevel=1", "-cp", classPath, Minimal.class.getName(),
@@ -94,16 +119,35 @@ class AutoConfigurationTest {
   }
 
   @Test
+  void evictionsThrowOnlyWhenEvictionsHaveFilledTheQueue() {
+    unreachable.withPropertyValues("cacheservice.timeout=100ms").run(context -> {
+      Cache cache = context.getBean(CacheManager.class).getCache("products");
+      await().until(() -> cache.get(0) == null && !context.getBean(CacheClient.class).isAvailable());
+      CompletableFuture.runAsync(() -> {
+        for (int key = 1; key <= Evictions.MAX_PENDING; key++) {
+          cache.put(-key, "tea");
+          cache.evict(key);
+        }
+        cache.evict(1);
+        assertThatThrownBy(() -> cache.evict(0)).hasMessageContaining("10000 evictions already wait");
+      }).join();
+    });
+  }
+
+  @Test
   void propertiesHaveDescriptionsForIdes() {
     assertThat(Path.of("target/classes/META-INF/spring-configuration-metadata.json"))
         .content().contains("cacheservice.ssl.bundle", "cacheservice.time-to-live", "Addresses of one or more nodes");
   }
 
   @Test
-  void aBundleAndATokenReachASecuredNode(@TempDir Path folder) throws Exception {
+  void aRenewedBundleAndATokenReachASecuredNode(@TempDir Path folder) throws Exception {
     String openssl = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=cacheservice -addext subjectAltName=DNS:cacheservice"
         + " -keyout tls.key -out tls.crt";
-    assertThat(new ProcessBuilder(openssl.split(" ")).directory(folder.toFile()).start().waitFor()).isZero();
+    Path own = Files.createDirectory(folder.resolve("own"));
+    for (Path place : List.of(folder, own)) {
+      assertThat(new ProcessBuilder(openssl.split(" ")).directory(place.toFile()).start().waitFor()).isZero();
+    }
     Files.writeString(folder.resolve("access.toml"), """
         [nodes]
         certificates = ["cacheservice"]
@@ -119,11 +163,15 @@ class AutoConfigurationTest {
     bare.withPropertyValues(
             "cacheservice.addresses=" + node.address, "cacheservice.timeout=30s", "cacheservice.token=secret",
             "cacheservice.ssl.bundle=cache", "cacheservice.ssl.server-name=cacheservice",
-            "spring.ssl.bundle.pem.cache.truststore.certificate=file:" + folder.resolve("tls.crt"),
-            "spring.ssl.bundle.pem.cache.keystore.certificate=file:" + folder.resolve("tls.crt"),
-            "spring.ssl.bundle.pem.cache.keystore.private-key=file:" + folder.resolve("tls.key"))
+            "spring.ssl.bundle.pem.cache.truststore.certificate=file:" + own.resolve("tls.crt"),
+            "spring.ssl.bundle.pem.cache.keystore.certificate=file:" + own.resolve("tls.crt"),
+            "spring.ssl.bundle.pem.cache.keystore.private-key=file:" + own.resolve("tls.key"))
         .run(context -> {
           Shop shop = context.getBean(Shop.class);
+          // The service has started with a certificate and a CA that the node does not know.
+          for (String file : List.of("tls.key", "tls.crt")) Files.copy(folder.resolve(file), own.resolve(file), REPLACE_EXISTING);
+          CacheClient client = context.getBean(CacheClient.class);
+          await().atMost(Duration.ofSeconds(60)).ignoreExceptions().until(() -> client.lookup("products:1", ValueCodec.bytes()).isEmpty());
           shop.plain(1, () -> "tea");
           assertThat(shop.plain(1, CachingTest.NO_QUERY)).isEqualTo("tea");
           assertThat(shop.brief(1, () -> "without a right")).isEqualTo("without a right");

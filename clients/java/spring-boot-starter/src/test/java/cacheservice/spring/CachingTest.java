@@ -8,6 +8,10 @@ import cacheservice.CacheClient;
 import cacheservice.EntryOptions;
 import cacheservice.ValueCodec;
 import cacheservice.spring.shop.Shop;
+import cacheservice.v1.CacheServiceGrpc;
+import cacheservice.v1.GetRequest;
+import cacheservice.v1.GetResponse;
+import io.micrometer.context.ContextRegistry;
 import io.micrometer.core.instrument.binder.MeterBinder;
 import io.micrometer.core.instrument.simple.SimpleMeterRegistry;
 import java.io.IOException;
@@ -15,6 +19,7 @@ import java.time.Duration;
 import java.util.*;
 import java.util.concurrent.*;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Function;
 import java.util.stream.Stream;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.junit.jupiter.api.*;
@@ -69,7 +74,9 @@ class CachingTest {
   static final ThreadLocal<String> TENANT = new ThreadLocal<>();
 
   enum Style {
-    PLAIN, SYNC, OPTIONAL, FUTURE, MONO;
+    PLAIN, SYNC, OPTIONAL, FUTURE, MONO,
+    /** Spring runs this one, without a lease. */
+    TWO_ANNOTATIONS;
 
     String call(Shop shop, Object id, Callable<String> query) throws Exception {
       try {
@@ -79,6 +86,7 @@ class CachingTest {
           case OPTIONAL -> shop.optional(id, query).orElse(null);
           case FUTURE -> shop.future(id, query).get();
           case MONO -> shop.mono(id, Mono.fromCallable(query)).toFuture().get();
+          case TWO_ANNOTATIONS -> shop.twoAnnotations(id, query).get();
         };
       } catch (ExecutionException error) {
         throw (Exception) error.getCause();
@@ -129,7 +137,7 @@ class CachingTest {
   }
 
   @ParameterizedTest
-  @EnumSource
+  @EnumSource(names = "TWO_ANNOTATIONS", mode = EnumSource.Mode.EXCLUDE)
   void aMissCausesOneQuery(Style style) throws Exception {
     var queries = new AtomicInteger();
     var row = new CompletableFuture<String>();
@@ -149,7 +157,7 @@ class CachingTest {
   }
 
   @ParameterizedTest
-  @EnumSource(names = "SYNC", mode = EnumSource.Mode.EXCLUDE)
+  @EnumSource(names = {"SYNC", "TWO_ANNOTATIONS"}, mode = EnumSource.Mode.EXCLUDE)
   void theOthersGoOnWhenUnlessHolds(Style style) throws Exception {
     var calls = new ArrayList<FutureTask<String>>();
     assertThat(style.call(shop, id, () -> { calls.addAll(crowd(style, () -> "tea")); return "secret"; })).isEqualTo("secret");
@@ -172,13 +180,89 @@ class CachingTest {
   }
 
   @ParameterizedTest
-  @EnumSource(names = {"PLAIN", "FUTURE"})
-  void aMethodHasItsCallersLocaleAndDecoratedVariables(Style style) throws Exception {
-    TENANT.set("acme");
-    LocaleContextHolder.setLocale(Locale.KOREAN);
-    Callable<String> query = () -> TENANT.get() + " " + LocaleContextHolder.getLocale();
-    assertThat(style.call(shop, id, query)).isEqualTo("acme ko");
-    assertThat(TENANT.get()).isEqualTo("acme");
+  @EnumSource
+  void aMethodRunsInItsCallersThread(Style style) throws Exception {
+    Thread caller = Thread.currentThread();
+    assertThat(style.call(shop, id, () -> "" + (Thread.currentThread() == caller))).isEqualTo("true");
+  }
+
+  @Test
+  void aFutureThatWasCompleteIsReturnedComplete() {
+    for (int i = 0; i < 2; i++) assertThat(shop.future(id, () -> "tea")).isCompletedWithValue("tea");
+  }
+
+  @Test
+  void aThreadDoesNotHangOnAFutureThatItHasYetToComplete() throws Exception {
+    var row = new CompletableFuture<String>();
+    var calls = List.of(shop.later(id, row), shop.later(id, row));
+    row.complete("tea");
+    for (var call : calls) assertThat(call.get()).isEqualTo("tea");
+    assertThat(other.plain(id, NO_QUERY)).isEqualTo("tea");
+  }
+
+  @Test
+  void anInterruptedCallerStopsWaiting() throws Exception {
+    var row = new CompletableFuture<String>();
+    other.later(id, row);
+    Thread.currentThread().interrupt();
+    assertThat(shop.future(id, NO_QUERY)).isCompletedExceptionally();
+    assertThat(Thread.interrupted()).isTrue();
+    row.cancel(false);
+    assertThat(shop.plain(id, () -> "tea")).isEqualTo("tea");
+  }
+
+  private static <T> T onEventLoop(Callable<T> call) {
+    var loop = Schedulers.newSingle("loop", true);
+    return Mono.fromCallable(call).subscribeOn(loop).doFinally(signal -> loop.dispose()).block();
+  }
+
+  @Test
+  void anEventLoopDoesNotWaitAndItsMethodGetsWhatCanBeCarried() throws Exception {
+    var user = new ThreadLocal<String>();
+    ContextRegistry.getInstance().registerThreadLocalAccessor("user", user);
+    Callable<String> query = () -> TENANT.get() + " " + user.get() + " " + LocaleContextHolder.getLocale();
+    var row = new CompletableFuture<String>();
+    other.later(id, row);
+    var calls = onEventLoop(() -> {
+      TENANT.set("acme");
+      user.set("ada");
+      LocaleContextHolder.setLocale(Locale.KOREAN);
+      return List.of(
+          shop.future(id, query).thenApply(value -> user.get().equals("ada") ? value : "the next step has no user"),
+          shop.mono(UUID.randomUUID(), Mono.fromCallable(query)).toFuture(),
+          shop.twoAnnotations(UUID.randomUUID(), query));
+    });
+    row.cancel(false);
+    for (var call : calls) assertThat(call.get()).isEqualTo("acme ada ko");
+  }
+
+  @Test
+  void aMethodDoesNotRunWhereItsKeyWouldBeAnother() {
+    var tenant = ThreadLocal.withInitial(() -> "default");
+    Callable<Mono<String>> call = () -> {
+      tenant.set("acme");
+      return shop.byVariable(id, tenant);
+    };
+    assertThatThrownBy(() -> onEventLoop(() -> call.call().toFuture()).get()).hasMessageContaining("ContextRegistry");
+    assertThatThrownBy(() -> call.call().subscribeOn(Schedulers.boundedElastic()).block()).hasMessageContaining("ContextRegistry");
+    assertThat(shop.byVariable(id, tenant).block()).isEqualTo("acme");
+  }
+
+  @Test
+  void aMethodsResultExpiresUnlessZeroIsSet() throws Exception {
+    try (var application = new SpringApplicationBuilder(Application.class).web(WebApplicationType.NONE)
+        .run("--cacheservice.addresses=" + Node.SHARED.address, "--cacheservice.timeout=30s", "--spring.main.banner-mode=off",
+            "--cacheservice.prefix=" + id, "--cacheservice.caches.brief.time-to-live=0")) {
+      Shop plain = application.getBean(Shop.class);
+      plain.plain(1, () -> "loaded");
+      plain.twoCaches(2, () -> "loaded");
+      plain.put(3, "put");
+      plain.brief(4, () -> "for ever");
+      var stub = CacheServiceGrpc.newBlockingStub(application.getBean(CacheClient.class).channel());
+      Function<String, GetResponse> entry = key -> stub.get(GetRequest.newBuilder().setKey(id + "/" + key).build());
+      for (int n = 1; n <= 3; n++) assertThat(entry.apply("products:" + n).getTtlSeconds()).isBetween(43_200.0, 172_800.0);
+      assertThat(entry.apply("brief:4")).matches(found -> found.getVersion() > 0 && found.getTtlSeconds() == 0);
+    }
   }
 
   @Test

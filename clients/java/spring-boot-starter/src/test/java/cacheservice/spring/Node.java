@@ -2,6 +2,7 @@ package cacheservice.spring;
 
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.util.List;
 import java.util.Objects;
 
 /** A real node, which ends with this process. Its leases never expire during a test. */
@@ -17,14 +18,17 @@ final class Node {
 
   Node(String settings) {
     try {
-      process =
-          new ProcessBuilder(System.getProperty("python", "../../../.venv/bin/python"), "src/test/resources/node.py", settings)
-              .redirectError(ProcessBuilder.Redirect.INHERIT)
-              .start();
+      process = python("node.py", settings);
       address = Objects.requireNonNull(process.inputReader().readLine(), "the node has not started");
     } catch (IOException error) {
       throw new UncheckedIOException(error);
     }
+  }
+
+  static Process python(String script, String... arguments) throws IOException {
+    var builder = new ProcessBuilder(System.getProperty("python", "../../../.venv/bin/python"), "src/test/resources/" + script);
+    builder.command().addAll(List.of(arguments));
+    return builder.redirectError(ProcessBuilder.Redirect.INHERIT).start();
   }
 
   void command(String word) throws IOException {

@@ -21,6 +21,7 @@ public class Owner {
 
   public long getId() { return id; }
   public String getName() { return name; }
+  public void setName(String name) { this.name = name; }
   public Owner getParent() { return parent; }
   public Set<Owner> getChildren() { return children; }
 }

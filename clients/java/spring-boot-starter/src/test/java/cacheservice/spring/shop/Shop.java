@@ -46,6 +46,22 @@ public class Shop {
     return query.call();
   }
 
+  @Cacheable(cacheNames = "products", key = "#id")
+  @CacheEvict(cacheNames = "other", condition = "false")
+  public CompletableFuture<String> twoAnnotations(Object id, Callable<String> query) {
+    return Mono.fromCallable(query).toFuture();
+  }
+
+  @Cacheable(cacheNames = "products", key = "#id")
+  public CompletableFuture<String> later(Object id, CompletableFuture<String> row) {
+    return row;
+  }
+
+  @Cacheable(cacheNames = "products", key = "#variable.get() + #id")
+  public Mono<String> byVariable(Object id, ThreadLocal<String> variable) {
+    return Mono.just(String.valueOf(variable.get()));
+  }
+
   @Cacheable(cacheNames = "brief", key = "#id")
   public String brief(Object id, Callable<String> query) throws Exception {
     return query.call();
@@ -64,6 +80,31 @@ public class Shop {
   @CachePut(cacheNames = "products", key = "#id")
   public Object put(Object id, Object value) {
     return value;
+  }
+
+  @CachePut(cacheNames = "products", key = "#id")
+  public String update(Object id, Callable<String> query) throws Exception {
+    return query.call();
+  }
+
+  @CachePut(cacheNames = "products", key = "#result")
+  public String putUnderResult(String value) {
+    return value;
+  }
+
+  @CachePut(cacheNames = "products", key = "#id")
+  public Mono<String> putMono(Object id, String value) {
+    return Mono.just(value);
+  }
+
+  @CacheEvict("products")
+  public Mono<Void> evictMono(Object id) {
+    return Mono.empty();
+  }
+
+  @CacheEvict(cacheNames = "products", beforeInvocation = true)
+  public Mono<Void> evictFirstMono(Object id) {
+    return Mono.empty();
   }
 
   @CacheEvict("products")

@@ -1,0 +1,121 @@
+package cacheservice.spring;
+
+import cacheservice.Reservation;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Consumer;
+import java.util.function.Supplier;
+import org.springframework.cache.Cache;
+import org.springframework.core.ResolvableType;
+
+/**
+ * A cache as one annotation of one call sees it, if Spring runs the method between a {@code get} and a {@code put}. The
+ * key is reserved before the method runs, so that its result never replaces a newer one or undoes an eviction.
+ */
+final class OperationCache implements Cache {
+  final CacheserviceCache cache;
+  private final ResolvableType type;
+  private final boolean isCacheable;
+  private final Caller caller;
+  /** A future may be completed in another thread, and a publisher has the transaction of its subscriber. */
+  private volatile Transaction callersTransaction, subscribersTransaction;
+  private volatile Consumer<Transaction> earlyEviction;
+  private volatile String readKey, reservedKey;
+  private volatile Reservation reservation = Reservation.LOST;
+
+  /** An entry that is not of this type is a miss. {@code caller} is null unless the method returns a future or a publisher. */
+  OperationCache(CacheserviceCache cache, ResolvableType type, boolean isCacheable, Caller caller) {
+    this.cache = cache;
+    this.type = type;
+    this.isCacheable = isCacheable;
+    this.caller = caller;
+    if (caller != null) callersTransaction = cache.transaction();
+  }
+
+  /** The key that was looked up, or null. */
+  String readKey() {
+    return readKey;
+  }
+
+  void reserve(String key) {
+    reservedKey = key;
+    reservation = cache.client.reserveAsync(key).join();
+  }
+
+  /** Gives up a reservation that no put has used. */
+  void release() {
+    take(reservedKey).cancel().join();
+  }
+
+  private Reservation take(String key) {
+    if (key == null || !key.equals(reservedKey)) return Reservation.LOST;
+    reservedKey = null;
+    return reservation;
+  }
+
+  void subscribedIn(Transaction transaction) {
+    subscribersTransaction = transaction;
+    if (transaction != null && earlyEviction != null) earlyEviction.accept(transaction);
+  }
+
+  private Transaction transaction() {
+    if (subscribersTransaction != null) return subscribersTransaction;
+    Transaction current = cache.transaction();
+    return current != null ? current : callersTransaction;
+  }
+
+  @Override
+  public ValueWrapper get(Object key) {
+    return cache.lookup(readKey = cache.spell(key), type, transaction()).join();
+  }
+
+  /** Null tells Spring to run the method now, in the caller's thread. */
+  @Override
+  public CompletableFuture<ValueWrapper> retrieve(Object key) {
+    var found = cache.lookup(readKey = cache.spell(key), type, transaction());
+    return caller.waits() && found.join() == null ? null : caller.follow(found);
+  }
+
+  @Override
+  public void put(Object key, Object value) {
+    String spelled = cache.spell(key);
+    if (isCacheable) cache.fill(spelled, value, take(spelled), transaction());
+    else cache.replace(spelled, value, cache.loadedOptions, take(spelled), transaction());
+  }
+
+  @Override
+  public void evict(Object key) {
+    cache.evict(cache.spell(key), transaction());
+  }
+
+  @Override
+  public void clear() {
+    cache.clear(transaction());
+  }
+
+  // Spring calls these two before the method, and so before a publisher's transaction is known.
+
+  @Override
+  public boolean evictIfPresent(Object key) {
+    String spelled = cache.spell(key);
+    earlyEviction = transaction -> transaction.evicted(spelled);
+    return cache.evict(spelled, transaction());
+  }
+
+  @Override
+  public boolean invalidate() {
+    earlyEviction = transaction -> transaction.cleared(cache.prefix());
+    return cache.clear(transaction());
+  }
+
+  @Override public String getName() { return cache.getName(); }
+  @Override public Object getNativeCache() { return cache.getNativeCache(); }
+  @Override public <T> T get(Object key, Class<T> type) { return cache.get(key, type); }
+  @Override public <T> T get(Object key, Callable<T> loader) { return cache.get(key, loader); }
+  @Override public ValueWrapper putIfAbsent(Object key, Object value) { return cache.putIfAbsent(key, value); }
+
+  @Override
+  public <T> CompletableFuture<T> retrieve(Object key, Supplier<CompletableFuture<T>> loader) {
+    return cache.retrieve(key, loader);
+  }
+}

@@ -1,0 +1,50 @@
+package cacheservice.spring;
+
+import io.grpc.Context;
+import java.util.List;
+import java.util.concurrent.Callable;
+import java.util.function.Function;
+import org.springframework.core.ReactiveAdapter;
+import reactor.core.publisher.Flux;
+import reactor.core.publisher.Mono;
+import reactor.util.context.ContextView;
+
+/** Caches the methods that return a publisher. It is a class of its own, because Reactor may be absent. */
+final class Publishers {
+  private Publishers() {}
+
+  /** Each subscription reads the cache, and the method runs with its subscriber's context. */
+  static Object load(
+      CacheserviceCache cache, Function<Transaction, Load> load, Caller caller, ReactiveAdapter adapter, Callable<Object> method) {
+    Flux<Object> elements = Mono.fromCallable(method).flatMapMany(adapter::toPublisher);
+    boolean many = adapter.isMultiValue();
+    Mono<Object> loader = many ? elements.collectList().cast(Object.class) : elements.singleOrEmpty();
+    // The client recognises a nested load by gRPC's context, which Reactor would not carry to other threads.
+    Mono<Object> value =
+        Mono.deferContextual(subscriber -> {
+          Transaction reactive = ReactiveTransactions.current(subscriber, cache.evictions);
+          Context enclosing = subscriber.getOrDefault(Publishers.class, Context.current());
+          Context previous = enclosing.attach();
+          try {
+            return Mono.fromFuture(load.apply(reactive != null ? reactive : cache.transaction()).getAsync(caller, () ->
+                loader.contextWrite(own -> own.putAll(subscriber).put(Publishers.class, Context.current())).toFuture()));
+          } finally {
+            enclosing.detach(previous);
+          }
+        });
+    return adapter.fromPublisher(many ? value.flatMapIterable(list -> (List<?>) list) : value);
+  }
+
+  /** Spring changes the caches when a publisher completes, but does not tell them its subscriber's transaction. */
+  static Object inTransactionOfSubscriber(Object result, List<OperationCache> views) {
+    if (views.isEmpty()) return result;
+    if (result instanceof Mono<?> mono) return Mono.deferContextual(subscriber -> subscribed(mono, subscriber, views));
+    if (result instanceof Flux<?> flux) return Flux.deferContextual(subscriber -> subscribed(flux, subscriber, views));
+    return result;
+  }
+
+  private static <T> T subscribed(T publisher, ContextView subscriber, List<OperationCache> views) {
+    views.forEach(view -> view.subscribedIn(ReactiveTransactions.current(subscriber, view.cache.evictions)));
+    return publisher;
+  }
+}
