@@ -111,7 +111,7 @@ func TestWhichErrorsGetTheOldResponse(t *testing.T) {
 	detailed := must(status.New(codes.FailedPrecondition, "no").WithDetails(&errdetails.ErrorInfo{Reason: "A"})).Err()
 	for err, getsOld := range map[error]bool{
 		context.DeadlineExceeded:            true,
-		context.Canceled:                    true, // Of a context other than the call's.
+		context.Canceled:                    false, // Of a context other than the call's.
 		cacheservice.ErrOriginBusy:          true,
 		cacheservice.ErrNotFound:            false,
 		detailed:                            false,

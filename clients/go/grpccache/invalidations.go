@@ -27,6 +27,9 @@ const (
 	namesAtOnce     = 64
 )
 
+// errLost is not UNAVAILABLE, because the caller must not repeat the change.
+var errLost = status.Error(codes.Internal, "the call has taken effect, but its cached responses could not be invalidated")
+
 // name is a key or a tag.
 type name struct {
 	text  string
@@ -40,16 +43,21 @@ type invalidations struct {
 	count func(context.Context, outcome)
 }
 
-func (i *invalidations) serve(ctx context.Context, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (_ any, err error) {
+func (i *invalidations) serve(ctx context.Context, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (response any, err error) {
 	names := i.removedBy(fields) // The handler may change its request.
-	defer func() { i.count(ctx, i.after(ctx, names, status.Code(err))) }()
+	defer func() {
+		result, isLost := i.after(ctx, names, status.Code(err))
+		if i.count(ctx, result); isLost && err == nil {
+			response, err = nil, errLost
+		}
+	}()
 	return handler(ctx, request)
 }
 
 // after invalidates now, or else later. It waits for half of the call's time, so that its caller still gets the reply.
-func (i *invalidations) after(call context.Context, names []name, code codes.Code) outcome {
+func (i *invalidations) after(call context.Context, names []name, code codes.Code) (_ outcome, isLost bool) {
 	if code == codes.Unauthenticated || code == codes.PermissionDenied {
-		return skipped
+		return skipped, false
 	}
 	deadline, hasDeadline := call.Deadline()
 	hasLeft := call.Err() != nil || hasDeadline && !time.Now().Before(deadline)
@@ -112,17 +120,18 @@ func (q *queue) covers(key string, tags []string) bool {
 	return q.pending[name{text: key}] > 0 || slices.ContainsFunc(tags, func(tag string) bool { return q.pending[name{tag, true}] > 0 })
 }
 
-func (q *queue) add(n name) {
+// add reports whether the name is in the queue.
+func (q *queue) add(n name) bool {
 	q.mutex.Lock()
 	defer q.mutex.Unlock()
 	switch size := len(n.text) + recordBytes; {
 	case q.isClosed:
 		q.drop("the interceptor is closed")
-		return
+		return false
 	case q.pending[n] > 0:
 	case q.bytes+size > maxQueueBytes:
 		q.drop("too many to remember")
-		return
+		return false
 	default:
 		q.bytes += size
 		q.metrics.pending.Add(context.Background(), 1)
@@ -132,18 +141,18 @@ func (q *queue) add(n name) {
 		q.isRetrying = true
 		q.start(q.retry)
 	}
+	return true
 }
 
 // removeOrAdd queues only the names that it fails to remove, because the callers of a queued one share no load.
-func (q *queue) removeOrAdd(ctx context.Context, names []name) outcome {
-	result := done
+func (q *queue) removeOrAdd(ctx context.Context, names []name) (result outcome, isLost bool) {
+	result = done
 	for i, err := range remove(ctx, q.client, names) {
 		if err != nil {
-			result = deferred
-			q.add(names[i])
+			result, isLost = deferred, !q.add(names[i]) || isLost
 		}
 	}
-	return result
+	return result, isLost
 }
 
 // repeatLater removes the names after lateCommit, or in the last attempt if that comes first.

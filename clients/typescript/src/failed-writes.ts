@@ -3,7 +3,7 @@ import { onAbort } from "./abort.js";
 import type { Client } from "./client.js";
 import { CacheError, InvalidArgumentError, PermissionDeniedError, UnavailableError } from "./errors.js";
 
-/** Memory for keys: about 20,000 short ones. */
+/** Memory for the keys of deletions, and as much for those of other writes: about 20,000 short ones each. */
 const MAX_BYTES = 4 << 20;
 const RECORD_BYTES = 120;
 const RETRY_MS = 500;
@@ -12,7 +12,12 @@ interface Failure {
   removal?: Promise<void>;
   /** Counts the failures, because a removal makes up only for those before it. */
   count: number;
+  /** The write whose memory it takes. */
+  readonly account: Write;
+  hasDeletion: boolean;
 }
+
+export type Write = "set" | "delete";
 
 /** Stands for all keys of a scope. No key is empty. */
 export const ALL = "";
@@ -24,7 +29,8 @@ export const ALL = "";
  */
 export class FailedWrites {
   readonly #pending = new Map<string, Failure>();
-  #bytes = 0;
+  readonly #bytes = { set: 0, delete: 0 };
+  #hasRejected = false;
   #isRetrying = false;
   #hasReported = false;
 
@@ -40,7 +46,7 @@ export class FailedWrites {
   }
 
   /** Runs an unconditional write. It first removes what covers the keys, so that no removal follows it. */
-  async write<T>(keys: string[], work: () => Promise<T>): Promise<T> {
+  async write<T>(write: Write, keys: string[], work: () => Promise<T>): Promise<T> {
     try {
       while (keys.some((key) => this.covers(key))) await Promise.all([ALL, ...keys].map((key) => this.#remove(key)));
       return await work();
@@ -49,14 +55,26 @@ export class FailedWrites {
         if (error instanceof CacheError) this.client["core"].settings.onError(error);
         throw error;
       }
-      for (const key of keys) this.#add(key);
+      for (const key of keys) this.#add(write, key);
       if (!this.#isRetrying) void this.#retry();
       throw error;
     }
   }
 
+  /** Makes a last attempt before the application ends. Rejects if a deletion is left. */
+  async finish(): Promise<void> {
+    await this.#removeAll();
+    if (!this.#hasDeletions) return;
+    this.#hasRejected = true;
+    throw new UnavailableError(`deletions under ${JSON.stringify(this.scope())} have failed, and their old values stay`);
+  }
+
+  get #hasDeletions(): boolean {
+    return [...this.#pending.values()].some((each) => each.hasDeletion);
+  }
+
   /** Makes one attempt for each key. */
-  async removeAll(): Promise<void> {
+  async #removeAll(): Promise<void> {
     await Promise.allSettled([...this.#pending.keys()].map((key) => this.#remove(key)));
   }
 
@@ -64,25 +82,34 @@ export class FailedWrites {
     return this.client["core"].router.cluster.retains(this.scope());
   }
 
-  #add(key: string): void {
+  #add(write: Write, key: string): void {
     const known = this.#pending.get(key);
-    if (known) known.count++;
-    else if (key !== ALL && this.#bytes + size(key) > MAX_BYTES) this.#report("too many to remember");
-    else {
-      this.#pending.set(key, { count: 1 });
-      this.#bytes += size(key);
+    const hasDeletion = write === "delete";
+    if (hasDeletion) this.#hasRejected = false;
+    if (known) {
+      known.count++;
+      known.hasDeletion ||= hasDeletion;
+    } else if (key !== ALL && this.#bytes[write] + size(key) > MAX_BYTES) {
+      this.#report("too many to remember");
+      if (hasDeletion) failAtExit();
+    } else {
+      this.#pending.set(key, { count: 1, account: write, hasDeletion });
+      this.#bytes[write] += size(key);
     }
   }
 
   async #retry(): Promise<void> {
     const { closed } = this.client["core"];
-    const giveUp = () => this.#pending.size && this.#report("the client ends");
+    const giveUp = () => {
+      if (this.#hasDeletions && !this.#hasRejected) failAtExit();
+      if (this.#pending.size) this.#report("the client ends");
+    };
     const unsubscribe = onAbort(closed, giveUp);
     process.once("exit", giveUp);
     this.#isRetrying = true;
     while (this.#pending.size && !closed.aborted) {
       await setTimeout(RETRY_MS, undefined, { ref: false });
-      await this.removeAll();
+      await this.#removeAll();
     }
     this.#isRetrying = this.#hasReported = false;
     process.off("exit", giveUp);
@@ -105,7 +132,7 @@ export class FailedWrites {
       if (!(error instanceof InvalidArgumentError || error instanceof PermissionDeniedError)) throw error;
       this.#report(error.message);
     }
-    if (failure.count === count && this.#pending.delete(key)) this.#bytes -= size(key);
+    if (failure.count === count && this.#pending.delete(key)) this.#bytes[failure.account] -= size(key);
   }
 
   #report(why: string): void {
@@ -120,6 +147,11 @@ export class FailedWrites {
   #lost(message: string): void {
     this.client["core"].settings.onError(new CacheError(message, { reason: "WRITES_LOST" }));
   }
+}
+
+/** The framework has hidden the error, so nothing else tells whoever has run a script that a deletion is lost. */
+function failAtExit(): void {
+  process.exitCode ||= 1;
 }
 
 function size(key: string): number {

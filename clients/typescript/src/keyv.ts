@@ -51,7 +51,7 @@ export class KeyvStore extends EventEmitter {
   async set(key: string, value: string, ttlMs = 0): Promise<boolean> {
     const stored = this.#key(key);
     if (ttlMs < 0) await this.delete(key);
-    else await this.#failed.write([stored], () => this.#cache.set(stored, value, { ttlMs: ttlMs || null }));
+    else await this.#failed.write("set", [stored], () => this.#cache.set(stored, value, { ttlMs: ttlMs || null }));
     return true;
   }
 
@@ -69,22 +69,22 @@ export class KeyvStore extends EventEmitter {
 
   async delete(key: string): Promise<boolean> {
     const stored = this.#key(key);
-    return this.#failed.write([stored], () => this.#cache.delete(stored));
+    return this.#failed.write("delete", [stored], () => this.#cache.delete(stored));
   }
 
   async deleteMany(keys: string[]): Promise<boolean> {
     const stored = keys.map((key) => this.#key(key));
-    return (await this.#failed.write(stored, () => this.#cache.deleteMany(stored))) > 0;
+    return (await this.#failed.write("delete", stored, () => this.#cache.deleteMany(stored))) > 0;
   }
 
   /** Removes the entries of this Keyv namespace, and no others. */
   async clear(): Promise<void> {
-    await this.#failed.write([ALL], () => this.#cache.invalidatePrefix(this.#key("")));
+    await this.#failed.write("delete", [ALL], () => this.#cache.invalidatePrefix(this.#key("")));
   }
 
+  /** Rejects if a deletion has failed, and a last attempt fails too. */
   async disconnect(): Promise<void> {
-    await this.#failed.removeAll();
-    await this.#ownClient?.close();
+    await this.#failed.finish().finally(() => this.#ownClient?.close());
   }
 
   /**

@@ -40,7 +40,7 @@ test("disconnect closes only the store's own client", async () => {
 function failing(namespace: string, target = TARGET) {
   const errors: string[] = [];
   const own = new Client(target, { timeoutMs, onError: (error) => void errors.push(error.message) });
-  vitest.onTestFinished(() => own.close());
+  vitest.onTestFinished(() => own.close().then(() => void (process.exitCode = 0)));
   const settings = own["core"].router["settings"];
   async function outage(work: () => Promise<unknown>) {
     const { maxPendingBytes } = settings;
@@ -82,9 +82,13 @@ test("failed writes that cannot be made up for are reported with what to flush",
   const many = failing("many");
   await many.outage(() => many.keyv.deleteMany(Array.from({ length: 2200 }, (_, n) => `${n}`.padEnd(1000))));
   expect(many.errors).toEqual([expect.stringMatching(/too many.*--prefix "keyv:many:"/)]);
+  expect(process.exitCode).toBe(1);
+  process.exitCode = 0;
   const closed = failing("closed");
   await closed.outage(() => closed.keyv.delete("a").then(() => closed.own.close()));
   expect(closed.errors).toEqual([expect.stringMatching(/client ends.*--prefix "keyv:closed:"/)]);
+  expect(process.exitCode).toBe(1);
+  process.exitCode = 0;
   const exiting = failing("exiting");
   const others = process.listeners("exit");
   await exiting.outage(async () => {
@@ -92,4 +96,21 @@ test("failed writes that cannot be made up for are reported with what to flush",
     for (const listener of process.listeners("exit")) if (!others.includes(listener)) listener(0);
   });
   expect(exiting.errors).toEqual([expect.stringMatching(/client ends.*--prefix "keyv:exiting:"/)]);
+  expect(process.exitCode).toBe(1);
+});
+
+test("failed sets leave room for deletions, and disconnect rejects only for those", async () => {
+  const { keyv, other, outage, own } = failing("room");
+  const key = (name: unknown) => `${name}`.padEnd(900);
+  await keyv.set(key("old"), "old");
+  await outage(async () => {
+    await Promise.all(Array.from({ length: 2300 }, (_, n) => keyv.set(key(n), "lost")));
+    await keyv.disconnect();
+    await keyv.delete(key("old"));
+    await expect(keyv.disconnect()).rejects.toThrow("deletions under");
+  });
+  await keyv.disconnect();
+  expect(await other.get(key("old"))).toBeUndefined();
+  await own.close();
+  expect(process.exitCode).toBeFalsy();
 });

@@ -3,6 +3,7 @@ package cacheservice.grpc;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import cacheservice.grpc.Invalidations.Name;
+import cacheservice.grpc.Invalidations.Result;
 import com.google.protobuf.Message;
 import io.grpc.*;
 import java.util.ArrayList;
@@ -11,6 +12,9 @@ import java.util.concurrent.CompletableFuture;
 
 /** A call that removes what its handler may have changed, before the reply is sent. */
 final class InvalidatingCall<Q, R> extends HeldCall<Q, R> {
+  /** Not UNAVAILABLE, because the caller must not repeat the change. */
+  private static final Status LOST = Status.INTERNAL.withDescription("the call has taken effect, but its cached responses could not be invalidated");
+
   private final List<Name> names = new ArrayList<>();
 
   InvalidatingCall(ResponseCacheInterceptor owner, MethodPolicy policy, ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
@@ -30,7 +34,8 @@ final class InvalidatingCall<Q, R> extends HeldCall<Q, R> {
     }
     long left = context.getDeadline() == null ? Long.MAX_VALUE : context.getDeadline().timeRemaining(NANOSECONDS);
     if (code != Status.Code.OK && (left <= 0 || context.isCancelled())) owner.invalidations.removeLater(names);
-    return owner.invalidations.remove(names, Math.max(100_000_000, left / 2)).thenApply(isDone -> send(reply, isDone ? "done" : "deferred", null));
+    return owner.invalidations.remove(names, Math.max(100_000_000, left / 2)).thenApply(result ->
+        send(result == Result.LOST && code == Status.Code.OK ? Reply.of(LOST) : reply, result == Result.DONE ? "done" : "deferred", null));
   }
 
   @Override void handlerCancelled() {

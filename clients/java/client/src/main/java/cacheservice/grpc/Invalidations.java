@@ -15,6 +15,9 @@ final class Invalidations {
     int size() { return text.getBytes(UTF_8).length + 160; }
   }
 
+  /** Confirmed by the cache, in the queue, or beyond its bound. */
+  enum Result { DONE, DEFERRED, LOST }
+
   private static final Logger LOG = Logger.getLogger("cacheservice");
   private static final int MAX_BYTES = 4 << 20, AT_ONCE = 64;
 
@@ -44,8 +47,8 @@ final class Invalidations {
     return pending.containsKey(new Name(key, false)) || tags.stream().anyMatch(tag -> pending.containsKey(new Name(tag, true)));
   }
 
-  /** The result is whether the cache has confirmed it within the limit. If not, the names are in the queue by then. */
-  CompletableFuture<Boolean> remove(List<Name> names, long limitNanos) {
+  /** Queues the names unless the cache has confirmed their removal within the limit. */
+  CompletableFuture<Result> remove(List<Name> names, long limitNanos) {
     var confirmed = new CompletableFuture<Boolean>();
     if (client.isAvailable()) {
       var timeout = timer.schedule(() -> confirmed.complete(false), limitNanos, NANOSECONDS);
@@ -56,7 +59,7 @@ final class Invalidations {
     } else {
       confirmed.complete(false);
     }
-    return confirmed.whenComplete((isDone, unused) -> { if (!isDone) names.forEach(this::add); });
+    return confirmed.thenApply(isDone -> isDone ? Result.DONE : names.stream().map(this::add).toList().contains(false) ? Result.LOST : Result.DEFERRED);
   }
 
   /** For a handler that was cut short: the database may still commit its query. */
@@ -71,13 +74,16 @@ final class Invalidations {
 
   private CompletableFuture<?> attempt(Name name) { return name.isTag ? client.invalidateTagAsync(name.text) : client.deleteAsync(name.text); }
 
-  private synchronized void add(Name name) {
+  private synchronized boolean add(Name name) {
     if (isClosed || !pending.containsKey(name) && bytes + name.size() > MAX_BYTES) {
       drop(isClosed ? "the interceptor is closed" : "too many to remember");
-    } else if (pending.put(name, ++failures) == null) {
+      return false;
+    }
+    if (pending.put(name, ++failures) == null) {
       bytes += name.size();
       metrics.pending(1);
     }
+    return true;
   }
 
   private synchronized void forget(Name name, long failure, String dropReason) {
