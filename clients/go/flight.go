@@ -45,6 +45,7 @@ type loads struct {
 	polls      sync.Map           // From pollKey to *poll.
 
 	unstoredBytes atomic.Int64
+	replacedAt    atomic.Int64 // When an undecodable value was last logged, in minutes of Unix time.
 }
 
 // flight is a load that other callers can wait for. Without a lease, it may get further loaders; the first to end counts.

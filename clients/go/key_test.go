@@ -6,6 +6,7 @@ import (
 	"math/big"
 	"net"
 	"os"
+	"runtime"
 	"strconv"
 	"strings"
 	"testing"
@@ -38,6 +39,35 @@ func TestKeyVectors(t *testing.T) {
 			f.equal(len(tag) <= 128 && tag[:50] == v.Tag[:50], true)
 		}
 	}
+}
+
+func TestALoadLeavesAKeyToTheMoreSpecificTemplate(t *testing.T) {
+	var vectors struct {
+		Rivals []struct {
+			Template, Other, Key string
+			Values               []any
+			IsTaken              bool `json:"is_taken"`
+		}
+	}
+	contract(t, func(f fixture) {
+		f.is(json.Unmarshal(must(os.ReadFile("../conformance/vectors/keys.json")), &vectors), nil)
+		f.equal(len(vectors.Rivals) > 0, true)
+		for _, v := range vectors.Rivals {
+			must(Key(v.Other, make([]any, strings.Count(v.Other, "{"))...))
+			key := must(Key(v.Template, v.Values...))
+			f.equal(key, v.Key)
+			must(f.cache.Set(f.ctx, v.Key, "other"))
+			f.equal(must(f.cache.GetOrLoad(f.ctx, key, returning("own", nil))) == "own", v.IsTaken)
+			f.equal(must(f.cache.GetOrLoad(f.ctx, v.Key, f.never)), "other")
+			f.equal(must(f.client.Delete(f.ctx, key)), true)
+			f.equal(must(f.cache.GetOrLoad(f.ctx, key, returning("own", nil))), "own")
+			f.equal(must(f.client.Delete(f.ctx, key)), !v.IsTaken)
+		}
+		key := must(Key(vectors.Rivals[0].Template, vectors.Rivals[0].Values...))
+		runtime.GC()
+		f.is(errorOf(f.cache.GetOrLoad(f.ctx, key, returning("", ErrNotFound), AbsentTTL(time.Hour))), ErrNotFound)
+		f.is(errorOf(f.cache.GetOrLoad(f.ctx, key, returning("", os.ErrClosed))), os.ErrClosed)
+	})
 }
 
 func valueOf(kind, text string) any {

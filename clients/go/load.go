@@ -17,6 +17,7 @@ import (
 
 	driver "cacheservice/driver/v1"
 	"cacheservice/internal/origin"
+	"cacheservice/internal/spelling"
 	pb "cacheservice/v1"
 )
 
@@ -92,6 +93,8 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 		return value, invalid("loader", "a function", "nil")
 	case len(o.conditions) > 0:
 		return value, invalid("conditions", "0 in GetOrLoad", len(o.conditions))
+	case spelling.IsFlagged(key):
+		return c.loadUnshared(ctx, key, loader, options)
 	case ctx.Value(loading{flights, key}) != nil:
 		return value, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
 	}
@@ -143,7 +146,9 @@ func (c Cache[T]) encoding(loader Loader[T]) Loader[[]byte] {
 
 func (c Cache[T]) removeUndecodable(ctx context.Context, key string) {
 	if entry, err := c.Lookup(ctx, key); errors.Is(err, ErrUndecodable) {
-		c.client.cluster.log.Warn("cacheservice: replacing an undecodable value", "error", err)
+		if now := time.Now().Unix() / 60; c.client.cluster.loads.replacedAt.Swap(now) != now { // After a release, all may be.
+			c.client.cluster.log.Warn("cacheservice: replacing an undecodable value", "error", err)
+		}
 		// If this fails, the caller loads without the cache.
 		c.client.cluster.discard(ctx, key, entry.Version, driver.DeleteCause_DELETE_CAUSE_UNDECODABLE)
 	}
@@ -475,12 +480,15 @@ func (l load) refresh(ctx context.Context, cached reading) outcome {
 		if ctx.Err() == context.Canceled {
 			return outcome{err: ctx.Err()}
 		}
-		if result.hasReturned() || !result.mayGetOld(cached.outcome) {
+		if result.hasReturned() || !result.mayGetOld(cached.outcome) || l.isUndecodable(outcomeOf(cached.outcome, cached.data)) {
 			return result
 		}
 	}
 	return outcomeOf(cached.outcome, cached.data)
 }
+
+// isUndecodable reports whether an old value is of no use in place of a loader's error.
+func (l load) isUndecodable(old outcome) bool { return old.err == nil && !l.values.canDecode(old.data) }
 
 // loadInBackground starts a load, or releases the lease if there are too many such loads.
 func (l load) loadInBackground(ctx context.Context, lease *driver.LeaseAt) {
@@ -568,7 +576,10 @@ func (l load) runLoader(caller context.Context, lease *driver.LeaseAt, f *flight
 	storing, stop := context.WithTimeout(caller, l.cluster.patience(caller))
 	defer stop()
 	select {
-	case result = <-ended:
+	case final := <-ended:
+		if result.hasReturned() || !l.isUndecodable(final) {
+			result = final
+		}
 	case <-storing.Done(): // A node hangs.
 		l.finish(l.key, f, result)
 	}

@@ -16,10 +16,9 @@ from math import inf
 from typing import Any, Final
 
 import grpc
-from google.protobuf.message_factory import GetMessageClass
 from google.rpc import error_details_pb2, status_pb2
 
-from cacheservice import Client, ProtobufCodec
+from cacheservice import Client
 from cacheservice.client.client import ClientHost
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.loading.error_kinds import raised_grpc_code
@@ -38,6 +37,7 @@ from cacheservice.contrib.grpc.handlers import (
 )
 from cacheservice.contrib.grpc.headers import Metadata
 from cacheservice.contrib.grpc.policies import CachedMethod, InvalidatingMethod, Invalidation
+from cacheservice.contrib.grpc.shapes import ResponseCodec
 from cacheservice.contrib.refusals import retry_after
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, LoadFailed
 from cacheservice.keys import namespace_of
@@ -72,8 +72,8 @@ class Reads:
 
     def __init__(self, path: str, method: CachedMethod, values: Values[Any], pending: FailedWrites) -> None:
         self._method, self._pending = method, pending
-        self._response = GetMessageClass(method.descriptor.output_type)
-        self._values = values.with_codec(ProtobufCodec(self._response))
+        codec = ResponseCodec(method.descriptor.output_type)
+        self._response, self._values = codec.type, values.with_codec(codec)
         policy = method.policy
         self._options = load_options(
             policy.ttl_seconds or None,

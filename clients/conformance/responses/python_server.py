@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -27,15 +26,12 @@ CODES = {code.value[0]: code for code in grpc.StatusCode}
 HANDLE = "/conformance.Origin/Handle", pb.Ask.SerializeToString, pb.Ending.FromString
 
 
-Details = namedtuple("Details", "method invocation_metadata")
-
-
 def authenticated(details: Any) -> Any:
     headers = dict(details.invocation_metadata)
     if (user := headers.get("x-verified")) is None:
         return details
     headers.pop("authorization", None)
-    return Details(details.method, (*headers.items(), *([("authorization", user)] if user else [])))
+    return type(details)(details.method, (*headers.items(), *([("authorization", user)] if user else [])))
 
 
 class Authentication(grpc.ServerInterceptor):

@@ -58,16 +58,30 @@ class Server:
         return self.name
 
     def __call__(
-        self, method: str, *, user: str | None = None, timeout: float = WAIT_SECONDS, **fields: Any
+        self,
+        method: str,
+        *,
+        user: str | None = None,
+        verified: str | None = None,
+        timeout: float = WAIT_SECONDS,
+        **fields: Any,
     ) -> asyncio.Task[Result]:
-        return self.send(method, pb.Ask(**fields).SerializeToString(), user, timeout)
+        return self.send(method, pb.Ask(**fields).SerializeToString(), user, timeout, verified)
 
     def send(
-        self, method: str, request: bytes, user: str | None = None, timeout: float = WAIT_SECONDS
+        self,
+        method: str,
+        request: bytes,
+        user: str | None = None,
+        timeout: float = WAIT_SECONDS,
+        verified: str | None = None,
     ) -> asyncio.Task[Result]:
+        """`user` is who the caller claims to be, and `verified` what authentication makes of that."""
+        given = ("authorization", user), ("x-verified", verified)
+
         async def call() -> Result:
             rpc: Any = self.channel.unary_unary(f"/conformance.Catalog/{method}", None, pb.Answer.FromString)
-            sent = rpc(request, timeout=timeout, metadata=[] if user is None else [("authorization", user)])
+            sent = rpc(request, timeout=timeout, metadata=[each for each in given if each[1] is not None])
             try:
                 text = (await sent).text
             except grpc.RpcError:

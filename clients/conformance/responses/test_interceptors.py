@@ -9,6 +9,7 @@ import shlex
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
 from itertools import permutations
+from typing import Any
 
 import pytest
 import pytest_asyncio
@@ -16,6 +17,7 @@ from google.rpc import error_details_pb2, status_pb2
 from grpc import StatusCode
 
 from cacheservice import Client
+from cacheservice.contrib.grpc.shapes import mark_of
 from cacheservice.testing import NodeProcess, ProcessCluster
 from clients.conformance.adapter import WAIT_SECONDS, polling
 from clients.conformance.responses import catalog_pb2 as pb
@@ -27,6 +29,14 @@ _USUAL = ",".join(name for name in BUILDERS if name != "java")  # That is for `m
 _CHOSEN = (each.partition("=") for each in os.environ.get("SERVERS", _USUAL).split(","))
 COMMANDS = {name: shlex.split(command) for name, _, command in _CHOSEN}
 WAYS = {"return": pb.Ending.WAY_RETURN, "abort": pb.Ending.WAY_ABORT}
+MARK = mark_of(pb.Answer.DESCRIPTOR)
+OLD = pb.Answer(text="old").SerializeToString()
+FOREIGN = {
+    "damaged": MARK + b"\xff",
+    "unmarked": OLD,
+    "empty": b"",
+    "other": mark_of(pb.Ask.DESCRIPTOR) + OLD,
+}
 both_ways = pytest.mark.parametrize("way", WAYS.values(), ids=list(WAYS))
 
 
@@ -92,14 +102,18 @@ async def expire(raw: Client, key: str) -> None:
             break
 
 
-async def test_a_response_is_stored_as_it_is_under_its_key(
+async def test_a_response_is_stored_after_its_mark_under_its_key(
     server: Server, origin: Origin, raw: Client, item: str
 ) -> None:
     first = await origin.play(server("Get", id=item, locale="en"), "Teapot")
     second = await server("Get", id=item, locale="en", filters={"is": "ignored"})
     assert (seen(first), seen(second)) == (("OK", "Teapot", "fwd=miss"), ("OK", "Teapot", "hit"))
     assert "cache-status" in second.headers
-    assert await raw.get(f"product:{item}:en") == pb.Answer(text="Teapot").SerializeToString()
+    stored = await raw.get(f"product:{item}:en")
+    assert stored == MARK + pb.Answer(text="Teapot").SerializeToString()
+    assert pb.Answer.FromString(stored).text == "Teapot"
+    get: Any = server.channel.unary_unary("/conformance.Catalog/Get")
+    assert await get(pb.Ask(id=item, locale="en").SerializeToString()) == stored.removeprefix(MARK)
     assert (await origin.play(server("Get", id=item, locale="de"), "Kanne")).text == "Kanne"
     await raw.invalidate_tag(f"product:{item}")
     assert (await origin.play(server("Get", id=item, locale="en"), "Kettle")).text == "Kettle"
@@ -110,12 +124,35 @@ async def test_an_empty_response_is_a_response(server: Server, origin: Origin, i
     assert seen(await server("Get", id=item)) == ("OK", "", "hit")
 
 
-async def test_an_entry_that_is_no_response_is_replaced(
-    server: Server, origin: Origin, raw: Client, item: str
+@pytest.mark.parametrize("entry", FOREIGN.values(), ids=list(FOREIGN))
+async def test_an_entry_that_is_no_response_of_this_shape_is_replaced(
+    server: Server, origin: Origin, raw: Client, item: str, entry: bytes
 ) -> None:
-    await raw.set(f"stock:{item}", b"\xff")
+    await raw.set(f"stock:{item}", entry)
     assert seen(await origin.play(server("Stock", id=item), "3")) == ("OK", "3", "fwd=miss")
     assert seen(await server("Stock", id=item)) == ("OK", "3", "hit")
+
+
+@pytest.mark.parametrize("period", ["stale", "stale_if_error"])
+async def test_an_entry_of_another_shape_answers_no_outage(
+    server: Server, origin: Origin, raw: Client, item: str, period: str
+) -> None:
+    times: dict[str, Any] = {"ttl": 0.001, period: 3_600}
+    await raw.get_or_load(f"price:{item}", lambda _: asyncio.sleep(0, FOREIGN["other"]), **times)
+    async for _ in polling(0.002):
+        if not (await raw.lookup(f"price:{item}")).ttl:
+            break
+    result = await origin.play(server("Price", id=item), "down", StatusCode.UNAVAILABLE)
+    assert seen(result) == ("UNAVAILABLE", "down", "fwd=miss")
+
+
+async def test_a_field_cannot_spell_a_key_of_another_template_of_the_process(
+    server: Server, origin: Origin, raw: Client, item: str
+) -> None:
+    await raw.set(f"stock:{item}:reserved", MARK + OLD)
+    assert seen(await origin.play(server("Stock", id=f"{item}:reserved"), "3")) == ("OK", "3", "fwd=bypass")
+    assert await raw.get(f"stock:{item}:reserved") == MARK + OLD
+    assert seen(await origin.play(server("Stock", id=f"{item}:sold"), "3")) == ("OK", "3", "fwd=miss")
 
 
 async def test_a_method_without_a_policy_is_left_alone(server: Server, origin: Origin, item: str) -> None:
@@ -153,6 +190,20 @@ async def test_no_user_gets_anothers_response(server: Server, origin: Origin, it
     for number, nobody in enumerate([None, None, "", ""]):
         result = await origin.play(server("Search", id=item, user=nobody), str(number))
         assert seen(result) == ("OK", str(number), "fwd=bypass")
+
+
+async def test_vary_sees_the_header_that_authentication_has_left(
+    server: Server, origin: Origin, item: str
+) -> None:
+    async def search(verified: str, claimed: str | None = None) -> tuple[str, str]:
+        call = server("Search", id=item, user=claimed, verified=verified)
+        return seen(await origin.play(call, f"of {verified}"))[1:]
+
+    assert await search("ann", "bob") == ("of ann", "fwd=miss")
+    assert await search("bob", "bob") == ("of bob", "fwd=miss")
+    assert await search("bob") == ("of bob", "hit")
+    assert (await search("eve", "bob"))[0] == "of eve"
+    assert await search("", "bob") == ("of ", "fwd=bypass")
 
 
 async def test_a_field_that_the_server_does_not_know_is_not_ignored(

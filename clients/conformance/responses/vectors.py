@@ -15,6 +15,7 @@ from cacheservice.contrib.grpc import CachePolicy, InvalidationPolicy
 from cacheservice.contrib.grpc.policies import CachedMethod, Policy, methods_of
 from clients.conformance.responses import keys_pb2, legacy_pb2
 from clients.conformance.responses.keys_pb2 import Mixed, Named, Nested, Scalars
+from clients.conformance.responses.shapes import shape_vectors
 
 Headers = list[tuple[str, str]]
 
@@ -161,7 +162,7 @@ def response_vectors() -> dict[str, list[Any]]:
         ),
     ]
     refused = [{"policies": _described(policies), "mentions": words} for policies, words in refusals()]
-    return {"stories": stories, "refused": refused}
+    return {"stories": stories, "refused": refused, "shapes": shape_vectors()}
 
 
 def methods(policies: dict[str, Policy]) -> dict[str, Any]:

@@ -35,7 +35,6 @@ type method struct {
 	key            *template
 	vary           []string
 	ignored        ignored
-	rivals         []*regexp.Regexp // The keys of other methods that a caller could also spell with this one's template.
 	times          []cacheservice.Option
 	cachesNotFound bool
 }
@@ -64,9 +63,14 @@ func (s *settings) methods() (methods []*method, err error) {
 	}
 	for _, m := range methods {
 		for _, other := range methods {
-			if err := m.keepApartFrom(other); err != nil {
+			if err := m.checkApartFrom(other); err != nil {
 				return nil, err
 			}
+		}
+	}
+	for _, m := range methods {
+		if m.key != nil {
+			m.key.Register()
 		}
 	}
 	return methods, nil
@@ -110,7 +114,7 @@ func (m *method) adoptInvalidation(policy *InvalidationPolicy) (err error) {
 		key, err := parseKey(m.Input(), text)
 		if err != nil {
 			return err
-		} else if key.hasDigest {
+		} else if key.HasDigest {
 			return errors.New("a key with {*} cannot be deleted: give its entries `tags`, and invalidate those")
 		}
 		m.removedKeys = append(m.removedKeys, key)
@@ -134,7 +138,7 @@ func (m *method) adoptCache(policy *CachePolicy) (err error) {
 		}
 		m.ignored.add(p)
 	}
-	if err := errors.Join(m.adoptAudience(policy), m.adoptTimes(policy)); err != nil || m.key.hasDigest {
+	if err := errors.Join(m.adoptAudience(policy), m.adoptTimes(policy)); err != nil || m.key.HasDigest {
 		return err
 	}
 	if missing := leftOut(m.Input(), slices.Concat(m.key.Names, policy.Ignore), ""); len(missing) > 0 {
@@ -149,7 +153,7 @@ func (m *method) adoptAudience(policy *CachePolicy) error {
 		return errors.New("state either `public: true`, if every caller may see the response, or `vary` with the headers " +
 			`that identify the caller, such as "authorization"`)
 	}
-	if !policy.Public && !m.key.hasDigest {
+	if !policy.Public && !m.key.HasDigest {
 		return fmt.Errorf("`vary` needs {*} in the key, as in %q, which covers the headers", m.key.namespace()+":{*}")
 	}
 	for _, name := range policy.Vary {
@@ -195,25 +199,20 @@ func leftOut(message protoreflect.MessageDescriptor, named []string, prefix stri
 	return missing
 }
 
-// keepApartFrom makes sure that no call of this method gets a response of the other.
-func (m *method) keepApartFrom(other *method) error {
-	switch {
-	case m == other || m.key == nil || other.key == nil:
-	case !m.key.hasDigest && !other.key.hasDigest && slices.Equal(m.key.Layout, other.key.Layout):
-		return fmt.Errorf("%s and %s would share responses, because their keys %q and %q differ at most in the names of fields: "+
-			"give each its own literal text, or add {*}", m.FullName(), other.FullName(), m.key.text, other.key.text)
-	case m.key.yieldsTo(other.key):
-		m.rivals = append(m.rivals, other.key.pattern())
+// checkApartFrom fails if two methods, which have different responses, have equal templates.
+func (m *method) checkApartFrom(other *method) error {
+	if m == other || m.key == nil || other.key == nil || m.key.HasDigest || !m.key.Equal(other.key.Template) {
+		return nil
 	}
-	return nil
+	return fmt.Errorf("%s and %s would share responses, because their keys %q and %q differ at most in the names of fields: "+
+		"give each its own literal text, or add {*}", m.FullName(), other.FullName(), m.key.text, other.key.text)
 }
 
 // keyOf returns the key of a call's response, or false if the call must bypass the cache.
 func (m *method) keyOf(ctx context.Context, request protoreflect.Message) (string, bool) {
-	if !m.key.hasDigest {
+	if !m.key.HasDigest {
 		key := m.key.key(request, "")
-		isTaken := slices.ContainsFunc(m.rivals, func(rival *regexp.Regexp) bool { return rival.MatchString(key) })
-		return spelling.Bounded(key), !isTaken && !hasUnknownFields(request, m.ignored)
+		return spelling.Bounded(key), !m.key.IsTaken(key) && !hasUnknownFields(request, m.ignored)
 	}
 	var headers []byte
 	for _, name := range m.vary {

@@ -1,6 +1,7 @@
 package grpccache
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -201,14 +202,17 @@ func (r *reply) send(ctx context.Context, own metadata.MD) (any, error) {
 }
 
 // codec stores a method's responses. GetOrLoad returns one that it refuses only to the handler's own caller.
-type codec struct{ protoreflect.MessageType }
+type codec struct {
+	protoreflect.MessageType
+	mark []byte
+}
 
 // codecOf prefers the generated type, which earlier interceptors may expect.
 func codecOf(response protoreflect.MessageDescriptor) cacheservice.Codec[any] {
 	if generated, err := protoregistry.GlobalTypes.FindMessageByName(response.FullName()); err == nil {
-		return codec{generated}
+		return codec{generated, markOf(generated.Descriptor())}
 	}
-	return codec{dynamicpb.NewMessageType(response)}
+	return codec{dynamicpb.NewMessageType(response), markOf(response)}
 }
 
 func (c codec) Encode(response any) ([]byte, error) {
@@ -216,10 +220,14 @@ func (c codec) Encode(response any) ([]byte, error) {
 	if !ok {
 		return nil, fmt.Errorf("the handler's %T is nil, or no %s", response, c.Descriptor().FullName())
 	}
-	return proto.Marshal(message)
+	return proto.MarshalOptions{}.MarshalAppend(bytes.Clone(c.mark), message)
 }
 
 func (c codec) Decode(data []byte) (any, error) {
+	data, isMarked := bytes.CutPrefix(data, c.mark)
+	if !isMarked {
+		return nil, fmt.Errorf("it is no %s of this release's shape", c.Descriptor().FullName())
+	}
 	message := c.New().Interface()
 	return message, proto.Unmarshal(data, message)
 }

@@ -2,7 +2,6 @@ package grpccache
 
 import (
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -58,9 +57,8 @@ func (p path) inTag(request protoreflect.Message) string {
 // template is that of a key or a tag, over the fields of a request.
 type template struct {
 	spelling.Template
-	text      string
-	paths     []path // Nil for {*}.
-	hasDigest bool
+	text  string
+	paths []path // Nil for {*}.
 }
 
 func parseTemplate(request protoreflect.MessageDescriptor, text string) (*template, error) {
@@ -68,7 +66,7 @@ func parseTemplate(request protoreflect.MessageDescriptor, text string) (*templa
 	if err != nil {
 		return nil, err
 	}
-	t := &template{parsed, text, make([]path, len(parsed.Names)), slices.Contains(parsed.Names, "*")}
+	t := &template{parsed, text, make([]path, len(parsed.Names))}
 	for i, name := range t.Names {
 		if name == "*" {
 			continue
@@ -104,7 +102,7 @@ func parseTags(request protoreflect.MessageDescriptor, texts []string) (tags []*
 			return nil, err
 		case t.Literals[0] == "":
 			return nil, fmt.Errorf(`the tag %q must begin with literal text, as in "product:{id}"`, text)
-		case t.hasDigest:
+		case t.HasDigest:
 			return nil, fmt.Errorf("the tag %q has {*}, which only a key may have: name fields instead", text)
 		}
 		tags = append(tags, t)
@@ -140,32 +138,4 @@ func tagsOf(templates []*template, request protoreflect.Message) (tags []string)
 func (t *template) namespace() string {
 	namespace, _, _ := strings.Cut(t.Literals[0], ":")
 	return namespace
-}
-
-// yieldsTo reports whether a key that both templates can produce is not this one's. The more specific one has it.
-func (t *template) yieldsTo(other *template) bool {
-	return !t.hasDigest && t.namespace() == other.namespace() &&
-		(other.hasDigest || len(strings.Join(other.Layout, "")) >= len(strings.Join(t.Layout, "")))
-}
-
-// pattern returns an expression that matches all keys of this template.
-func (t *template) pattern() *regexp.Regexp {
-	field := ".*"
-	if t.Separators != "" {
-		field = "[^"
-		for _, r := range t.Separators {
-			field += fmt.Sprintf(`\x{%x}`, r)
-		}
-		field += "]*"
-	}
-	pattern := "(?s)^" + regexp.QuoteMeta(t.Layout[0])
-	for i, p := range t.paths {
-		if p == nil {
-			pattern += "[0-9a-f]{64}"
-		} else {
-			pattern += field
-		}
-		pattern += regexp.QuoteMeta(t.Layout[i+1])
-	}
-	return regexp.MustCompile(pattern + "$")
 }

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/reflect/protodesc"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/descriptorpb"
 	"google.golang.org/protobuf/types/dynamicpb"
 	"google.golang.org/protobuf/types/known/structpb"
 
@@ -28,17 +29,18 @@ type vector struct {
 		Method            string
 		Cache, Invalidate json.RawMessage
 	}
-	Mentions []string
-	Calls    []struct {
+	Mentions           []string
+	Change, File, Mark string
+	Calls              []struct {
 		Request    string
 		Headers    [][2]string
 		Keys, Tags []string
 	}
 }
 
-func readVectors(t *testing.T) (vectors struct{ Stories, Refused []vector }) {
+func readVectors(t *testing.T) (vectors struct{ Stories, Refused, Shapes []vector }) {
 	equal(t, json.Unmarshal(must(os.ReadFile("../../conformance/vectors/responses.json")), &vectors), nil)
-	equal(t, min(len(vectors.Stories), len(vectors.Refused)) > 0, true)
+	equal(t, min(len(vectors.Stories), len(vectors.Refused), len(vectors.Shapes)) > 0, true)
 	return vectors
 }
 
@@ -124,6 +126,16 @@ func TestRefusedPolicies(t *testing.T) {
 	} {
 		if _, err := New(cachetest.New(t), append(options, Files(keysFile))...); err == nil || !strings.Contains(err.Error(), mention) {
 			t.Errorf("got %v, want %q", err, mention)
+		}
+	}
+}
+
+func TestShapes(t *testing.T) {
+	for _, v := range readVectors(t).Shapes {
+		file := &descriptorpb.FileDescriptorProto{}
+		equal(t, proto.Unmarshal(must(hex.DecodeString(v.File)), file), nil)
+		if mark := hex.EncodeToString(markOf(must(protodesc.NewFile(file, nil)).Messages().ByName("Product"))); mark != v.Mark {
+			t.Errorf("%s: got %s, want %s", v.Change, mark, v.Mark)
 		}
 	}
 }

@@ -29,6 +29,7 @@ from cacheservice.contrib.grpc import (
     metrics,
     responses,
 )
+from cacheservice.contrib.grpc.shapes import mark_of
 from cacheservice.errors import OriginBusy
 from cacheservice.testing import wait_until
 from cacheservice.v1 import cache_pb2_grpc
@@ -36,6 +37,7 @@ from clients.conformance.adapter import polling
 from clients.conformance.responses import catalog_pb2 as pb
 from clients.conformance.responses import keys_pb2
 from clients.conformance.responses.python_server import Authentication, catalog
+from clients.conformance.responses.shapes import CHANGES, NO_CHANGES, shape_vectors
 from clients.conformance.responses.vectors import methods, public, refusals
 from tests.unit.contrib.conftest import NOBODY
 
@@ -209,6 +211,12 @@ def test_a_header_that_is_masked_in_the_details_still_keeps_callers_apart(serve:
         assert call("Search", ("authorization", user), ("x-verified", "***"), id=item).result().text == user
 
 
+def test_each_change_of_a_message_gives_another_mark_and_nothing_else_does() -> None:
+    marks = {each["change"]: each["mark"] for each in shape_vectors()}
+    assert len({marks[change] for change in ("none", *CHANGES)}) == 1 + len(CHANGES)
+    assert {marks[change] for change in NO_CHANGES} == {marks["none"]}
+
+
 def swallows_its_abort(_: pb.Ask, context: Any) -> pb.Answer:
     try:
         context.abort(grpc.StatusCode.ABORTED, "no")
@@ -282,7 +290,7 @@ def test_a_handler_that_changes_its_request_changes_no_key(serve: Serve, node: s
 
     call = serve(handler)
     with SyncClient(node) as cache:
-        for method, value in ("Get", b""), ("Update", None):
+        for method, value in ("Get", mark_of(pb.Answer.DESCRIPTOR)), ("Update", None):
             call(method, id=item, locale="en")
             assert cache.get(f"product:{item}:en") == value
 

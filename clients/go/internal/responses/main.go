@@ -29,9 +29,10 @@ func main() {
 	caching := must(grpccache.New(client, grpccache.Files(pb.File_clients_conformance_responses_catalog_proto),
 		grpccache.Cache("conformance.Catalog.Stock", stock)))
 	defer caching.Close()
+	must(cacheservice.Key("stock:{id}:reserved", 1))
 	origin := pb.NewOriginClient(must(grpc.NewClient(os.Args[2], grpc.WithTransportCredentials(insecure.NewCredentials()))))
 	// All methods have the same handler, so the last interceptor stands for it.
-	server := grpc.NewServer(grpc.ChainUnaryInterceptor(caching.Unary,
+	server := grpc.NewServer(grpc.ChainUnaryInterceptor(authenticate, caching.Unary,
 		func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
 			return handle(ctx, origin, request.(*pb.Ask))
 		}))
@@ -41,6 +42,17 @@ func main() {
 	go server.Serve(listener)
 	fmt.Println(listener.Addr().(*net.TCPAddr).Port)
 	io.Copy(io.Discard, os.Stdin)
+}
+
+func authenticate(ctx context.Context, request any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	headers, _ := metadata.FromIncomingContext(ctx)
+	if user := headers.Get("x-verified"); len(user) > 0 {
+		if headers.Delete("authorization"); user[0] != "" {
+			headers.Set("authorization", user[0])
+		}
+		ctx = metadata.NewIncomingContext(ctx, headers)
+	}
+	return next(ctx, request)
 }
 
 func handle(ctx context.Context, origin pb.OriginClient, request *pb.Ask) (*pb.Answer, error) {

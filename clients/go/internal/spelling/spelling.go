@@ -27,6 +27,7 @@ type Template struct {
 	Literals   []string // The texts around them.
 	Layout     []string // Literals as they are in a key, where each that is between two values has a separator.
 	Separators string   // The characters that end values in a key, and so occur in none.
+	HasDigest  bool     // Whether it has {*}, which an interceptor fills with a hash that no caller can choose.
 }
 
 // Parse splits a template.
@@ -47,7 +48,7 @@ func Parse(text string) (Template, error) {
 			*last += p
 		}
 	}
-	t.Layout = slices.Clone(t.Literals)
+	t.Layout, t.HasDigest = slices.Clone(t.Literals), slices.Contains(t.Names, "*")
 	for i := 1; i < len(t.Names); i++ {
 		if !strings.ContainsFunc(t.Layout[i], isSeparator) {
 			t.Layout[i] += ":"

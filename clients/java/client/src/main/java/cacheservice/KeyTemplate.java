@@ -16,6 +16,11 @@ import java.util.regex.Pattern;
  * never give the same key. See "Keys from templates" in docs/reference/client-protocol.md.
  *
  * <p>A value is null, text, a number, a boolean, a {@code byte[]}, a UUID, or an enum constant, whose name is written.
+ *
+ * <p>A key that several templates of the process can spell belongs to the one with the most literal text. With
+ * {@code user:{name}} and {@code user:{name}:email}, the name {@code ada:email} spells the key of Ada's address. A load
+ * then runs without the cache, if you pass it the result of {@link #key} and not a copy. Other calls, such as a deletion,
+ * use the key as it is.
  */
 public final class KeyTemplate {
   private static final Pattern PART = Pattern.compile("\\{\\{|}}|\\{([^{}]+)}|[^{}]+|(.)");
@@ -23,13 +28,23 @@ public final class KeyTemplate {
   private static final Pattern SEPARATOR = Pattern.compile("[^\\p{L}\\p{N}%]");
 
   private final List<String> names = new ArrayList<>(), literals = new ArrayList<>(), keyLiterals;
+  private final TemplatePattern pattern;
   private final Set<Integer> escaped = new HashSet<>(Set.of((int) '%'));
 
   /** Text that is written without quotes, such as {@code None(product)}. No string is written like a word with parentheses. */
   public record Marked(String text) {}
 
   /** Doubled braces stand for single ones. The names of the placeholders are only for the reader. */
-  public static KeyTemplate of(String template) { return new KeyTemplate(template); }
+  public static KeyTemplate of(String template) { return parse(template).register(); }
+
+  /** Like {@link #of}, but other templates do not leave this one's keys to it. It is for those that only invalidate. */
+  public static KeyTemplate parse(String template) { return new KeyTemplate(template); }
+
+  /** From now on, other templates leave this one's keys to it. */
+  public KeyTemplate register() {
+    KeyTemplates.register(pattern);
+    return this;
+  }
 
   private KeyTemplate(String template) {
     var literal = new StringBuilder();
@@ -51,6 +66,7 @@ public final class KeyTemplate {
       escaped.add(hasOne ? separator.group().codePointAt(0) : ':');
       if (!hasOne) keyLiterals.set(i, literals.get(i) + ":");
     }
+    pattern = new TemplatePattern(template, keyLiterals, names, separators());
   }
 
   /** The names of the placeholders. */
@@ -63,7 +79,14 @@ public final class KeyTemplate {
   public List<Integer> separators() { return escaped.stream().filter(each -> each != '%').toList(); }
 
   /** Returns a key of at most 1,024 bytes. */
-  public String key(Object... values) { return shortened(wholeKey(values), 1_020, 959); }
+  public String key(Object... values) {
+    var whole = wholeKey(values);
+    var key = shortened(whole, 1_020, 959);
+    return KeyTemplates.isTaken(whole, pattern) ? KeyTemplates.flag(key) : key;
+  }
+
+  /** Whether this very result of {@link #key} belongs to another template, so that its load must not use the cache. */
+  public static boolean isTaken(String key) { return KeyTemplates.isFlagged(key); }
 
   /** Returns the key before it is shortened. */
   public String wholeKey(Object... values) {

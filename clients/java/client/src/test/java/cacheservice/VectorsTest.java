@@ -34,13 +34,32 @@ class VectorsTest {
     Locale.setDefault(Locale.forLanguageTag("ar-EG"));
     try {
       for (var each : Fixtures.vectors("keys.json", "keys")) {
-        var template = KeyTemplate.of(each.get("template").getAsString());
+        var template = KeyTemplate.parse(each.get("template").getAsString());
         var values = Fixtures.objects(each, "values").stream().map(VectorsTest::valueOf).toArray();
         assertEquals(each.get("key").getAsString(), template.key(values));
         assertEquals(each.get("tag").getAsString(), template.tag(values));
       }
     } finally {
       Locale.setDefault(usual);
+    }
+  }
+
+  @Test void aLoadLeavesAKeyToTheMoreSpecificTemplate() throws Exception {
+    var text = EntryOptions.of(ValueCodec.text());
+    try (var cache = Fixtures.client()) {
+      for (var each : Fixtures.vectors("keys.json", "rivals")) {
+        KeyTemplate.of(each.get("other").getAsString());
+        var values = each.getAsJsonArray("values").asList().stream().map(value -> value.getAsString()).toArray();
+        String key = KeyTemplate.of(each.get("template").getAsString()).key(values), others = each.get("key").getAsString();
+        boolean isTaken = each.get("is_taken").getAsBoolean();
+        assertEquals(others, key);
+        cache.set(others, "other", text);
+        assertEquals(isTaken ? "own" : "other", cache.getOrLoad(key, text, () -> "own"), key);
+        assertEquals("other", cache.getOrLoad(others, text, () -> "again"));
+        assertTrue(cache.delete(key));
+        assertEquals("own", cache.getOrLoad(key, text, () -> "own"));
+        assertEquals(!isTaken, cache.delete(key), key);
+      }
     }
   }
 

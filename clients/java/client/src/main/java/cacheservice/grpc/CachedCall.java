@@ -5,14 +5,12 @@ import static java.util.concurrent.CompletableFuture.completedFuture;
 import cacheservice.CacheServiceException;
 import cacheservice.CacheServiceException.*;
 import cacheservice.Claim;
-import cacheservice.ValueCodec;
 import com.google.protobuf.Any;
 import com.google.protobuf.Duration;
 import com.google.protobuf.Message;
 import com.google.rpc.RetryInfo;
 import io.grpc.*;
 import io.grpc.protobuf.StatusProto;
-import java.io.ByteArrayInputStream;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicLong;
@@ -35,8 +33,7 @@ final class CachedCall<Q, R> extends HeldCall<Q, R> {
     var key = policy.keyOf(fields, headers);
     if (key != null) {
       var tags = policy.tagsOf(fields);
-      var method = call.getMethodDescriptor();
-      var codec = ValueCodec.<R>of(each -> method.streamResponse(each).readAllBytes(), bytes -> method.parseResponse(new ByteArrayInputStream(bytes)));
+      var codec = Shape.codec(call.getMethodDescriptor(), policy.mark);
       isPending = owner.invalidations.covers(key, tags);
       try { // While an invalidation is pending, nobody shares the load, but it needs a permit of the same origin.
         claim = owner.client.claim(isPending ? key + "#" + UUID.randomUUID() : key, policy.options(codec).tags(tags));

@@ -1,7 +1,5 @@
 package cacheservice.grpc;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
-
 import cacheservice.KeyTemplate;
 import cacheservice.KeyTemplate.Marked;
 import com.google.protobuf.*;
@@ -11,8 +9,6 @@ import com.google.protobuf.Descriptors.FieldDescriptor;
 import java.util.ArrayList;
 import java.util.HexFormat;
 import java.util.List;
-import java.util.regex.Pattern;
-import java.util.stream.Collectors;
 
 /** The template of a key or a tag, over the fields of a request. */
 final class FieldTemplate {
@@ -24,7 +20,7 @@ final class FieldTemplate {
 
   private FieldTemplate(Descriptor request, String text) {
     this.text = text;
-    template = KeyTemplate.of(text);
+    template = KeyTemplate.parse(text);
     hasDigest = template.names().contains("*");
     for (var name : template.names()) {
       var path = name.equals("*") ? List.<FieldDescriptor>of() : path(request, name, text);
@@ -98,24 +94,5 @@ final class FieldTemplate {
     } catch (InvalidProtocolBufferException impossible) {
       throw new AssertionError(impossible);
     }
-  }
-
-  /** Whether a key that both templates can produce is the other's, because that is more specific. */
-  boolean yieldsTo(FieldTemplate other) {
-    return !hasDigest && text.startsWith(other.text.substring(0, other.text.indexOf(':') + 1))
-        && (other.hasDigest || other.literalBytes() >= literalBytes());
-  }
-
-  private int literalBytes() { return String.join("", template.literals()).getBytes(UTF_8).length; }
-
-  /** Matches all keys of this template, before they are shortened. */
-  Pattern pattern() {
-    var separators = template.separators().stream().map("\\x{%x}"::formatted).collect(Collectors.joining());
-    var pattern = new StringBuilder(Pattern.quote(template.literals().get(0)));
-    for (int i = 0; i < paths.size(); i++) {
-      pattern.append(paths.get(i).isEmpty() ? "[0-9a-f]{64}" : separators.isEmpty() ? ".*" : "[^" + separators + "]*");
-      pattern.append(Pattern.quote(template.literals().get(i + 1)));
-    }
-    return Pattern.compile(pattern.toString(), Pattern.DOTALL);
   }
 }

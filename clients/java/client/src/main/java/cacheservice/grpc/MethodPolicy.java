@@ -4,6 +4,7 @@ import static cacheservice.grpc.FieldTemplate.isMessage;
 import static cacheservice.grpc.FieldTemplate.require;
 
 import cacheservice.EntryOptions;
+import cacheservice.KeyTemplate;
 import cacheservice.ValueCodec;
 import cacheservice.v1.CachePolicy;
 import cacheservice.v1.InvalidationPolicy;
@@ -14,7 +15,6 @@ import com.google.protobuf.Message;
 import io.grpc.Metadata;
 import java.time.Duration;
 import java.util.*;
-import java.util.regex.Pattern;
 
 /** A method whose policy has been checked. It is cached if it has a key, and otherwise invalidates. */
 final class MethodPolicy {
@@ -24,12 +24,13 @@ final class MethodPolicy {
   private final FieldTemplate key;
   private final List<FieldTemplate> tags, removedKeys;
   private final Set<String> ignored = new HashSet<>(), vary = new TreeSet<>();
-  /** The keys of other methods that a caller could also spell with this one's template. */
-  private final List<Pattern> rivals = new ArrayList<>();
+  /** What the stored responses begin with. */
+  final byte[] mark;
 
   /** Fails, saying what to change, if the policies break a rule. */
   MethodPolicy(MethodDescriptor method, List<Message> policies) {
     this.method = method;
+    mark = Shape.mark(method.getOutputType());
     var request = method.getInputType();
     require(!method.isClientStreaming() && !method.isServerStreaming(), "it has a stream, and only unary methods can have a policy");
     require(policies.size() == 1, "it has several policies, and a hit would skip an invalidation: keep one `cache` or `invalidate`");
@@ -77,13 +78,16 @@ final class MethodPolicy {
     return missing;
   }
 
-  /** Makes sure that no call of this method gets a response of the other. */
-  void keepApartFrom(MethodPolicy other) {
+  /** Two methods have different responses, so they must not have equal templates. */
+  void checkApartFrom(MethodPolicy other) {
     if (other == this || key == null || other.key == null) return;
     require(key.hasDigest || other.key.hasDigest || !key.template.literals().equals(other.key.template.literals()),
         method.getFullName() + " and " + other.method.getFullName() + " would share responses, because their keys " + key.text + " and "
             + other.key.text + " differ at most in the names of fields: give each its own literal text, or add {*}");
-    if (key.yieldsTo(other.key)) rivals.add(other.key.pattern());
+  }
+
+  void register() {
+    if (key != null) key.template.register();
   }
 
   <R> EntryOptions<R> options(ValueCodec<R> codec) {
@@ -101,9 +105,8 @@ final class MethodPolicy {
   /** Returns null if the call must bypass the cache. */
   String keyOf(Message request, Metadata headers) {
     if (!key.hasDigest) {
-      var values = key.inKey(request, "");
-      boolean isTaken = rivals.stream().anyMatch(rival -> rival.matcher(key.template.wholeKey(values)).matches());
-      return isTaken || hasUnknownFields(request, "") ? null : key.template.key(values);
+      var spelled = key.template.key(key.inKey(request, ""));
+      return KeyTemplate.isTaken(spelled) || hasUnknownFields(request, "") ? null : spelled;
     }
     var parts = ByteString.EMPTY;
     for (var name : vary) {

@@ -71,7 +71,8 @@ public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCl
         }
       });
       require(!methods.isEmpty(), "no method has a policy: pass files that have the option (cacheservice.v1.cache), or call cache()");
-      methods.values().forEach(each -> methods.values().forEach(each::keepApartFrom));
+      methods.values().forEach(each -> methods.values().forEach(each::checkApartFrom));
+      methods.values().forEach(MethodPolicy::register);
       return new ResponseCacheInterceptor(this, methods);
     }
 

@@ -1,6 +1,7 @@
 package cacheservice.grpc;
 
 import cacheservice.CacheClient;
+import cacheservice.KeyTemplate;
 import cacheservice.v1.CachePolicy;
 import conformance.*;
 import io.grpc.*;
@@ -33,9 +34,10 @@ public class CatalogServer {
     var caching = ResponseCacheInterceptor.builder(client, Ask.getDescriptor().getFile())
         .cache("conformance.Catalog.Stock", stock.build())
         .build();
+    KeyTemplate.of("stock:{id}:reserved");
     var threads = Executors.newFixedThreadPool(32);
     var server = NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0))
-        .executor(threads).addService(service.build()).intercept(caching).build().start();
+        .executor(threads).addService(service.build()).intercept(caching).intercept(CatalogServer::authenticate).build().start();
     System.out.println(server.getPort());
     System.in.readAllBytes();
     channel.shutdownNow();
@@ -43,6 +45,14 @@ public class CatalogServer {
     threads.shutdown();
     caching.close();
     client.close();
+  }
+
+  static <Q, R> ServerCall.Listener<Q> authenticate(ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
+    var authorization = Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
+    var user = headers.get(Metadata.Key.of("x-verified", Metadata.ASCII_STRING_MARSHALLER));
+    if (user != null) headers.discardAll(authorization);
+    if (user != null && !user.isEmpty()) headers.put(authorization, user);
+    return next.startCall(call, headers);
   }
 
   static void handle(Channel origin, Ask request, ServerCall<Ask, Answer> call) {

@@ -10,6 +10,8 @@ import cacheservice.v1.CachePolicy;
 import cacheservice.v1.InvalidationPolicy;
 import com.google.gson.Gson;
 import com.google.gson.JsonObject;
+import com.google.protobuf.DescriptorProtos.FileDescriptorProto;
+import com.google.protobuf.Descriptors.FileDescriptor;
 import com.google.protobuf.DynamicMessage;
 import com.google.protobuf.Message;
 import com.google.protobuf.util.JsonFormat;
@@ -77,6 +79,14 @@ class ResponseCacheInterceptorTest {
     for (var each : Fixtures.vectors("responses.json", "refused")) {
       var message = assertThrows(IllegalArgumentException.class, () -> start(each), each.toString()).getMessage();
       texts(each, "mentions").forEach(text -> assertTrue(message.contains(text), message));
+    }
+  }
+
+  @Test void shapes() throws Exception {
+    for (var each : Fixtures.vectors("responses.json", "shapes")) {
+      var file = FileDescriptor.buildFrom(FileDescriptorProto.parseFrom(HexFormat.of().parseHex(each.get("file").getAsString())), new FileDescriptor[0]);
+      var mark = HexFormat.of().formatHex(Shape.mark(file.findMessageTypeByName("Product")));
+      assertEquals(each.get("mark").getAsString(), mark, each.get("change").getAsString());
     }
   }
 
