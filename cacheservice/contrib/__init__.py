@@ -1,4 +1,4 @@
-"""Adapters for frameworks: Django, dogpile.cache, FastAPI with Starlette, and grpcio.
+"""Adapters for frameworks: Django, dogpile.cache, SQLAlchemy, FastAPI with Starlette, and grpcio.
 
-Each is a module of its own, needs the extra of the same name, and imports its framework.
+Each is a module of its own, and imports its framework. All but SQLAlchemy's have an extra of the same name.
 """

@@ -10,7 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from cacheservice import SyncClient
 
-_OWN: Final = ("namespace", "serializer", "wait", "raise_errors")
+_OWN: Final = ("namespace", "serializer", "wait", "follow_transactions", "raise_errors")
 _KNOWN: Final = frozenset([*_OWN, *signature(SyncClient).parameters]) - {"targets"}
 
 _ADVICE: Final = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Awaitable, Callable
 from functools import lru_cache
 from typing import Final
 
@@ -22,6 +23,8 @@ _SCANNED_PREFIX: Final = 200
 """Characters of a pattern that narrow a scan. Even a shortened key has that many."""
 _SHORTENED: Final = "*#" + "?" * 64
 """Matches every key that `shorten` has ended with a hash."""
+
+Remove = Callable[[Commands[bytes], list[str]], Awaitable[int]]
 
 _log = logging.getLogger(__name__)
 
@@ -56,17 +59,18 @@ class KeyPattern:
             return True
         return None if self._start.startswith(known) or known.startswith(self._start) else False
 
-    async def delete(self, cache: Commands[bytes]) -> int:
+    async def delete(self, cache: Commands[bytes], remove: Remove | None = None) -> int:
         """Deletes the matching keys, also those that are being loaded. Returns how many had a value.
 
-        Raises the errors of the cache, after which some may have been deleted.
+        `remove` does that for each page of keys. Raises the errors of the cache, after which some may have
+        been deleted.
         """
         request = ScanRequest(prefix=self.prefix, patterns=[self.text, _SHORTENED], page_size=_PAGE_SIZE)
         deleted, undecided, unlisted = 0, 0, set[str]()
         while True:
             page = await cache.scan_page(request)
             verdicts = {entry.key: self.matches(entry.key) for entry in page.entries}
-            deleted += await _delete(cache, [key for key, verdict in verdicts.items() if verdict])
+            deleted += await (remove or _delete)(cache, [key for key, verdict in verdicts.items() if verdict])
             undecided += sum(verdict is None for verdict in verdicts.values())
             unlisted.update(page.unreachable)
             request.page_token = page.next_page_token

@@ -94,7 +94,8 @@ def _mac(secret: str | bytes, key: str, data: bytes) -> bytes:
     inner.update(b"%d:%b" % (len(name), name))
     inner.update(data)
     outer.update(inner.digest())
-    return outer.digest()[:_MAC_BYTES]
+    digest: bytes = outer.digest()
+    return digest[:_MAC_BYTES]
 
 
 @lru_cache(64)

@@ -45,6 +45,7 @@ _PYTHON_PAGES = {
         [
             "contrib.django.CacheServiceCache",
             "contrib.dogpile.CacheServiceBackend",
+            "contrib.sqlalchemy.SessionCache",
             "contrib.fastapi.ResponseCache",
             "contrib.grpc.CacheInterceptor",
             "contrib.grpc.AsyncCacheInterceptor",

@@ -1,0 +1,254 @@
+"""Ties a client to the transactions of SQLAlchemy's sessions; see docs/guides/sqlalchemy.md."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, ParamSpec, TypeVar, cast
+
+from sqlalchemy import Connection, event
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.util import await_only
+
+from cacheservice import Client, SyncClient
+from cacheservice.client.commands import parts
+from cacheservice.client.values.arguments import checked_texts
+from cacheservice.client.values.keys import checked_keys
+from cacheservice.contrib.isolation import Isolation, has_begun
+from cacheservice.errors import CacheServiceError
+from cacheservice.limits import MAX_INVALIDATED_TAGS
+
+__all__ = ["SessionCache"]
+
+Arguments = ParamSpec("Arguments")
+T = TypeVar("T")
+
+_log = logging.getLogger(__name__)
+
+_INFO: Final = "cacheservice"
+"""Our key in the `info` of sessions and connections."""
+
+
+class _Transaction:
+    """What is known about a session's outermost transaction."""
+
+    def __init__(self) -> None:
+        self.connections: list[Connection] = []
+        self.has_flushed = False
+        self.outdated: dict[SessionCache, tuple[set[str], set[str]]] = {}
+        """The keys and the tags to remove when it ends."""
+
+
+class _Private(BaseException):
+    """Carries a result out of its load. Unlike after an Exception, the lease just goes to the next caller."""
+
+    def __init__(self, result: Any) -> None:
+        self.result = result
+
+
+class SessionCache:
+    """Invalidates after a session's transaction, and caches functions that use their caller's session.
+
+    A SyncClient goes with Session, and a Client with AsyncSession.
+    """
+
+    def __init__(self, cache: Client[Any] | SyncClient[Any]) -> None:
+        self._cache = cache
+
+    def invalidate(self, session: Any, *keys: str, tags: Iterable[str] = ()) -> None:
+        """Removes the keys, and the entries with the tags, when the session's transaction has ended.
+
+        It does so after a rollback too, because a commit may have succeeded although its connection broke.
+        A failure is logged: the transaction has committed, and its caller must not repeat it.
+        """
+        own = _session(session)
+        if not own.in_transaction():
+            own.begin()  # As a statement would. It takes no connection yet.
+        outdated_keys, outdated_tags = _transaction(own).outdated.setdefault(self, (set(), set()))
+        outdated_keys.update(checked_keys(keys))
+        outdated_tags.update(checked_texts("tags", tags, "tag"))
+
+    def cached(
+        self, key: str, *, ignore: Iterable[str] = (), **options: Any
+    ) -> Callable[[Callable[Arguments, T]], Callable[Arguments, T]]:
+        """Like the client's `cached`, for a function with the parameter `session`, which the key leaves out.
+
+        A session with changes bypasses the cache. Any other gets hits, and what it loads is shared unless
+        it may come from uncommitted rows, an old snapshot, or objects that the session had loaded before.
+        """
+        if options.get("background"):
+            raise ValueError("background is not possible: the load would use the session after its caller")
+        through_cache: Any = self._cache.cached(
+            key, ignore=["session", *checked_texts("ignore", ignore, "name")], **options
+        )
+
+        def decorate(function: Callable[Arguments, T]) -> Callable[Arguments, T]:
+            wrap = _wrap_async if isinstance(self._cache, Client) else _wrap
+            return cast("Callable[Arguments, T]", wrap(function, _session_finder(function), through_cache))
+
+        return decorate
+
+    def _remove(self, keys: set[str], tags: set[str]) -> None:
+        cache = self._cache
+        calls: list[Callable[[], Any]] = [functools.partial(cache.delete_many, keys)] if keys else []
+        calls += [
+            functools.partial(cache.invalidate_tag, *part) for part in parts([*tags], MAX_INVALIDATED_TAGS)
+        ]
+        if isinstance(cache, Client):  # The shield completes them even if the request is cancelled.
+            await_only(asyncio.shield(_call_all(calls)))
+            return
+        for call in calls:
+            with _logging_failure():
+                call()
+
+
+async def _call_all(calls: Iterable[Callable[[], Awaitable[object]]]) -> None:
+    for call in calls:
+        with _logging_failure():
+            await call()
+
+
+@contextmanager
+def _logging_failure() -> Iterator[None]:
+    try:
+        yield
+    except CacheServiceError as error:
+        _log.error(
+            "old values may be served until they expire, because an invalidation has failed: %s", error
+        )
+
+
+def _wrap(function: Any, find: Callable[..., Any], through_cache: Callable[[Any], Any]) -> Any:
+    @through_cache
+    @functools.wraps(function)
+    def load(*arguments: Any, **keywords: Any) -> Any:
+        session = _session(find(arguments, keywords))
+        is_private = _watch(session)
+        result = function(*arguments, **keywords)
+        if is_private(session):
+            raise _Private(result)
+        return result
+
+    @functools.wraps(function)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        try:
+            return (function if _has_changes(find(arguments, keywords)) else load)(*arguments, **keywords)
+        except _Private as private:
+            return private.result
+
+    return call
+
+
+def _wrap_async(function: Any, find: Callable[..., Any], through_cache: Callable[[Any], Any]) -> Any:
+    @through_cache
+    @functools.wraps(function)
+    async def load(*arguments: Any, **keywords: Any) -> Any:
+        session = _unscoped(find(arguments, keywords))
+        is_private = _watch(session.sync_session)
+        result = await function(*arguments, **keywords)
+        if await session.run_sync(is_private):
+            raise _Private(result)
+        return result
+
+    @functools.wraps(function)
+    async def call(*arguments: Any, **keywords: Any) -> Any:
+        try:
+            return await (function if _has_changes(find(arguments, keywords)) else load)(
+                *arguments, **keywords
+            )
+        except _Private as private:
+            return private.result
+
+    return call
+
+
+def _session_finder(function: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str, Any]], Any]:
+    signature = inspect.signature(function)
+    if (parameter := signature.parameters.get("session")) is None:
+        raise TypeError(f"{function.__qualname__} needs a parameter with the name `session`")
+    position = list(signature.parameters).index("session")
+
+    def find(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+        is_positional = parameter.kind is not parameter.KEYWORD_ONLY and position < len(arguments)
+        return arguments[position] if is_positional else keywords.get("session", parameter.default)
+
+    return find
+
+
+def _has_changes(given: Any) -> bool:
+    session = _session(given)
+    known = session.info.get(_INFO)
+    return bool(
+        (known and (known.has_flushed or known.outdated)) or session.dirty or session.new or session.deleted
+    )
+
+
+def _watch(session: Session) -> Callable[[Session], bool]:
+    """Call it before a load. Its result tells afterwards whether the loaded value must not be shared."""
+    # A session does not read the rows again whose objects it has.
+    has_objects = any(not state.expired for state in session.identity_map.all_states())
+    begun = [*_transaction(session).connections, session.bind]
+
+    def is_private(session: Session) -> bool:
+        if has_objects or _has_changes(session):
+            return True
+        return any(
+            _reads_privately(each, is_new=each not in begun) for each in _transaction(session).connections
+        )
+
+    return is_private
+
+
+def _reads_privately(connection: Connection, *, is_new: bool) -> bool:
+    if connection.closed or connection.invalidated:
+        return True
+    pooled = connection.connection
+    if not has_begun(pooled.driver_connection):
+        return False
+    if _INFO not in pooled.info:
+        pooled.info[_INFO] = Isolation(connection.dialect.name, pooled.dbapi_connection)
+    isolation: Isolation = pooled.info[_INFO]
+    return isolation.reads(connection.get_transaction(), is_new=is_new).are_private
+
+
+def _unscoped(session: Any) -> Any:
+    return session() if hasattr(session, "session_factory") else session
+
+
+def _session(given: Any) -> Session:
+    if not isinstance(given, Session):
+        given = _unscoped(given)
+        given = getattr(given, "sync_session", given)
+    if not isinstance(given, Session):
+        raise TypeError(f"session must be a Session or an AsyncSession, not {type(given).__name__}")
+    return given
+
+
+def _transaction(session: Session) -> _Transaction:
+    known: _Transaction = session.info.get(_INFO) or session.info.setdefault(_INFO, _Transaction())
+    return known
+
+
+@event.listens_for(Session, "after_begin")
+def _note_connection(
+    session: Session, _transaction_begun: SessionTransaction, connection: Connection
+) -> None:
+    if connection not in (connections := _transaction(session).connections):
+        connections.append(connection)
+
+
+@event.listens_for(Session, "after_flush")
+def _note_flush(session: Session, _context: object) -> None:
+    _transaction(session).has_flushed = True
+
+
+@event.listens_for(Session, "after_transaction_end")
+def _invalidate(session: Session, transaction: SessionTransaction) -> None:
+    """Not `after_commit`, which also fires when a savepoint is released."""
+    if transaction.parent is None and (ended := session.info.pop(_INFO, None)):
+        for cache, (keys, tags) in ended.outdated.items():
+            cache._remove(keys, tags)  # noqa: SLF001

@@ -1,0 +1,300 @@
+"""The tests that test_django_transactions.py runs, with a node's address, PostgreSQL's URL and a folder."""
+
+# mypy: ignore-errors
+
+from __future__ import annotations
+
+import sys
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from threading import Barrier, Event
+from unittest.mock import patch
+from urllib.parse import urlsplit
+
+import django
+from asgiref.sync import async_to_sync, sync_to_async
+from django.conf import settings
+from django.core.cache import cache, caches
+from django.db import connections, transaction
+from django.test import TestCase
+
+NODE, URL, FOLDER = sys.argv[1:4]
+POSTGRES = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "postgres"}
+OPTIONS = {"timeout": 10, "raise_errors": True}
+OURS = {"BACKEND": "cacheservice.contrib.django.CacheServiceCache", "LOCATION": NODE, "OPTIONS": OPTIONS}
+settings.configure(
+    SECRET_KEY="secret",
+    DATABASES={
+        "default": {**POSTGRES, "HOST": "127.0.0.1", "PORT": urlsplit(URL).port},
+        "sqlite": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{FOLDER}/db"},
+    },
+    CACHES={
+        "default": {**OURS, "KEY_PREFIX": "transactions"},
+        "single": {**OURS, "OPTIONS": {**OPTIONS, "namespace": "single"}},
+        "direct": {**OURS, "KEY_PREFIX": "direct", "OPTIONS": {**OPTIONS, "follow_transactions": False}},
+    },
+)
+django.setup()
+
+
+def elsewhere(function, *arguments):
+    """Calls the function as another request does."""
+
+    def request():
+        try:
+            return function(*arguments)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(request).result()
+
+
+class Shop:
+    using = "default"
+
+    def setUp(self):
+        self.queries = 0
+        self.sql("CREATE TABLE IF NOT EXISTS prices (name varchar(9), price int)")
+        self.sql("DELETE FROM prices")
+        self.sql("INSERT INTO prices VALUES ('tea', 3), ('milk', 1)")
+        connections[self.using].close()
+        cache.clear()
+
+    def sql(self, statement, *parameters):
+        with connections[self.using].cursor() as cursor:
+            cursor.execute(statement, parameters)
+            return cursor.fetchone()[0] if cursor.description else None
+
+    def query(self, name="tea"):
+        self.queries += 1
+        return self.sql("SELECT price FROM prices WHERE name = %s", name)
+
+    def price(self):
+        return cache.get_or_set("tea", self.query)
+
+    def update(self, price, name="tea"):
+        self.sql("UPDATE prices SET price = %s WHERE name = %s", price, name)
+
+    def change(self, price):
+        self.update(price)
+        cache.delete("tea")
+
+    def atomic(self):
+        return transaction.atomic(self.using)
+
+    @contextmanager
+    def rolled_back(self):
+        with self.atomic():
+            yield
+            transaction.set_rollback(True, self.using)
+
+
+class Rules(Shop):
+    def test_uncommitted_rows_are_not_shared(self):
+        async def query():
+            return await sync_to_async(self.query)()
+
+        def loader_that_writes():
+            self.update(0)
+            return self.query()
+
+        for store in (
+            self.price,
+            lambda: cache.get_or_set("tea", self.query()),
+            lambda: async_to_sync(cache.aget_or_set)("tea", query),
+            lambda: cache.set("tea", self.query()),
+            lambda: cache.set_many({"tea": self.query()}),
+            None,
+        ):
+            cache.delete("tea")
+            with self.rolled_back():
+                if store is None:
+                    cache.get_or_set("tea", loader_that_writes)
+                else:
+                    self.update(0)
+                    store()
+                assert (cache.get("tea"), self.price(), elsewhere(cache.get, "tea")) == (0, 0, None)
+            assert self.price() == 3
+
+    def test_deletions_are_repeated_before_the_hooks_of_the_application(self):
+        for price, delete in enumerate(
+            (lambda: cache.delete("tea"), lambda: cache.delete_pattern("t*"), cache.clear), start=4
+        ):
+            seen = []
+            with self.atomic():
+                transaction.on_commit(lambda seen=seen: seen.append(cache.get("tea")), self.using)
+                self.update(price)
+                with self.rolled_back():
+                    delete()
+                assert elsewhere(self.price) == price - 1
+                assert (cache.get("tea"), self.price()) == (None, price)
+            assert (seen, self.price()) == ([None], price)
+
+    def test_a_load_across_the_commit_is_not_stored(self):
+        for price, delete in enumerate((lambda: cache.delete("tea"), cache.clear), start=4):
+            has_read, has_committed = Event(), Event()
+
+            def slow_query(has_read=has_read, has_committed=has_committed):
+                old = self.query()
+                has_read.set()
+                has_committed.wait()
+                return old
+
+            with ThreadPoolExecutor(1) as pool:
+                with self.atomic():
+                    self.update(price)
+                    delete()
+                    pool.submit(elsewhere, cache.get_or_set, "tea", slow_query)
+                    has_read.wait()
+                has_committed.set()
+            assert self.price() == price
+
+    def test_the_commit_spares_later_writes_and_locks(self):
+        for delete in (
+            cache.delete_many,
+            lambda keys: list(map(cache.delete, keys)),
+            lambda _: cache.clear(),
+        ):
+            cache.add("added", 1)
+            with self.atomic():
+                self.update(4)
+                delete(["tea", "added", "counter", "lock"])
+                cache.set("tea", 4)
+                assert elsewhere(cache.add, "added", 2)
+                assert elsewhere(lambda: cache.add("counter", 0) and cache.incr("counter"))
+                assert elsewhere(lambda: cache.lock("lock").acquire(blocking=False))
+            assert cache.get_many(["tea", "added", "counter"]) == {"tea": 4, "added": 2, "counter": 1}
+            assert cache.lock("lock").locked()
+
+    def test_transactions_that_only_read_share_one_query(self):
+        together = Barrier(4)
+
+        def request(_):
+            with self.atomic():
+                self.sql("SELECT 1")
+                together.wait()
+                return self.price()
+
+        with ThreadPoolExecutor(4) as pool:
+            assert list(pool.map(elsewhere, [request] * 4, range(4))) == [3] * 4
+        assert self.queries == 1
+
+    def test_a_waiting_load_is_stored_if_its_key_is_unchanged(self):
+        for meanwhile, expected in (
+            (list, 3),
+            (lambda: cache.delete("tea"), None),
+            (cache.clear, None),
+            (lambda: cache.set("tea", 9), 9),
+        ):
+            cache.delete("tea")
+            with self.atomic():
+                self.update(2, "milk")
+                assert self.price() == 3
+                elsewhere(meanwhile)
+            assert cache.get("tea") == expected
+
+    def test_a_waiting_load_holds_nobody_up(self):
+        caches["single"].clear()
+        with self.atomic():
+            self.update(4)
+            assert caches["single"].get_or_set("tea", self.query) == 4
+            assert elsewhere(lambda: caches["single"].get_or_set("tea", self.query)) == 3
+
+    def test_a_savepoint_takes_only_its_own_values_back(self):
+        with self.atomic():
+            self.update(2, "milk")
+            cache.set("milk", 2)
+            with self.rolled_back():
+                self.update(0)
+                cache.set("tea", 0)
+            assert self.price() == 3
+        assert (cache.get("milk"), self.price()) == (2, 3)
+
+    def test_a_put_that_another_has_overtaken_is_an_eviction(self):
+        for has_entry in (False, True):
+            for overtake in (lambda: cache.set("tea", 5), lambda: cache.delete("tea")):
+                cache.set("tea", 3, 60 * has_entry)
+                with self.atomic():
+                    self.update(4)
+                    cache.set("tea", 4)
+                    elsewhere(overtake)
+                assert cache.get("tea") is None
+
+    def test_other_methods_see_a_waiting_value(self):
+        with self.atomic():
+            self.update(4)
+            cache.set_many({"a": [1], "b": ValueError, "n": 1}, 60)
+            assert not cache.add("a", 2)
+            assert cache.touch("a", 600)
+            assert (cache.ttl("a"), cache.incr("n"), cache.incr_version("b")) == (600, 2, 2)
+            assert sorted(cache.keys("*")) == ["a", "n"]
+        assert cache.get_many("abn") == {"a": [1], "n": 2}
+        assert (cache.get("b", version=2), cache.ttl("a") > 60) == (ValueError, True)
+
+    def test_a_value_beyond_the_limit_is_an_eviction(self):
+        cache.set("b", "old")
+        with patch("cacheservice.contrib.pending_changes.MAX_BYTES", 150), self.atomic():
+            self.update(4)
+            cache.set_many({"a": "x" * 100, "b": "x" * 100})
+        assert cache.get_many("ab") == {"a": "x" * 100}
+
+    def test_sessions_and_an_alias_that_says_so_are_written_at_once(self):
+        with self.rolled_back():
+            self.update(4)
+            cache.set("django.contrib.sessions.cacheabc", 1)
+            cache.set("django.contrib.sessions.cached_dbabc", 1)
+            caches["direct"].set("progress", 1)
+        assert cache.keys("*") == ["django.contrib.sessions.cacheabc"]
+        assert caches["direct"].get("progress") == 1
+
+
+class PostgresTests(Rules, unittest.TestCase):
+    def test_without_autocommit(self):
+        transaction.set_autocommit(False)
+        self.addCleanup(connections["default"].close)
+        self.change(4)
+        assert elsewhere(self.price) == 3
+        transaction.commit()
+        assert elsewhere(self.price) == 4
+
+    def test_an_old_snapshot_is_not_shared(self):
+        with self.atomic():
+            self.sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            self.query("milk")
+            elsewhere(self.change, 4)
+            assert self.price() == 3
+        assert self.price() == 4
+
+    def test_an_inner_commit_takes_effect_despite_an_outer_rollback(self):
+        with transaction.atomic("sqlite"):
+            with self.atomic():
+                self.change(4)
+                assert elsewhere(self.price) == 3
+            assert elsewhere(self.price) == 4
+            self.update(5)
+            cache.delete("tea")
+            transaction.set_rollback(True, "sqlite")
+        assert self.price() == 5
+
+
+class SqliteTests(Rules, unittest.TestCase):
+    using = "sqlite"
+
+
+class InTestCase(Shop, TestCase):
+    def setUp(self):
+        cache.clear()
+
+    def test_the_cache_works_as_without_a_transaction(self):
+        self.sql("CREATE TEMPORARY TABLE written (n int)")
+        with self.captureOnCommitCallbacks() as hooks, self.assertNumQueries(2), self.atomic():
+            cache.set("a", 1)
+            cache.get_or_set("b", lambda: 2)
+            cache.delete("c")
+        assert (elsewhere(cache.get_many, "ab"), hooks) == ({"a": 1, "b": 2}, [])
+
+
+if __name__ == "__main__":
+    unittest.main(argv=[sys.argv[0], *sys.argv[4:]])
