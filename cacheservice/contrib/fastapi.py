@@ -143,7 +143,7 @@ class ResponseCache:
           of its own.
         - `shared`: every request that reaches the function gets the same response, except for URL and `vary`.
         - `max_age`: up to which age, in seconds, browsers may use the response without asking; by default
-          `ttl`.
+          they ask each time, since no invalidation reaches them.
 
         A function that yields is returned as it is, since streams are not cached. A call of the function from
         another route is not cached either; it must be awaited, even if the function is not async.
@@ -229,7 +229,7 @@ class ResponseCache:
         for tag in options.tags:
             if any(name == "" or (name or "").isdigit() for _, name, _, _ in Formatter().parse(tag)):
                 raise ValueError(f"tags must name the route's parameters in their braces, got {tag!r}")
-        max_age_ms = options.ttl_ms if max_age is None else checked_milliseconds("max_age", max_age)
+        max_age_ms = 0 if max_age is None else checked_milliseconds("max_age", max_age)
         names = header_names("vary", vary)
         return Policy(
             self._shared, self._namespace, options, names, self._ignored, shared, max_age_ms // 1_000

@@ -122,7 +122,7 @@ class Shop:
             return f"{authorization} {self.called('mine')}"
 
         @self.app.get("/news")
-        @cached(ttl=60, shared=True, max_age=0)
+        @cached(ttl=60, shared=True, max_age=30)
         async def news(response: Response) -> int:
             response.set_cookie("seen", "yes")
             return self.called("news")
@@ -206,7 +206,7 @@ async def test_a_response_is_made_once_and_comes_back_whole(shop: Shop) -> None:
     assert first.headers["cache-status"] == "cacheservice; fwd=miss; stored"
     assert second.headers["cache-status"] == "cacheservice; hit"
     assert second.headers["content-type"] == "application/json"
-    assert second.headers["cache-control"] == "private, max-age=60"
+    assert second.headers["cache-control"] == first.headers["cache-control"] == "private, max-age=0"
     assert "age" in second.headers
     assert "age" not in first.headers
     assert shop.calls == ["EUR", "USD"]
@@ -285,7 +285,7 @@ async def test_the_cookie_of_a_shared_response_reaches_only_its_first_caller(sho
             found.append(await client.get("/news"))
     assert [response.json() for response in found] == [1, 1]
     assert ["set-cookie" in response.headers for response in found] == [True, False]
-    assert found[0].headers["cache-control"] == "private, max-age=0"
+    assert found[0].headers["cache-control"] == "private, max-age=30"
 
 
 @pytest.mark.parametrize("kind", ["cookie", "vary", "none", "no-store", "private", 'private="x"'])
