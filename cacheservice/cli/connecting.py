@@ -16,8 +16,10 @@ import typer
 
 from cacheservice.cli.output import fail, split_targets
 from cacheservice.client import Client
+from cacheservice.client.client import ClientHost
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.placement import is_in_ring
+from cacheservice.client.values.values import STORED
 from cacheservice.rpc.channel import CallFailed, ConnectFailed
 from cacheservice.util.certificates import Certificates, Tls
 from cacheservice.util.setting_names import flag_of, variable_of
@@ -72,11 +74,11 @@ def as_service(name: str) -> Iterator[None]:
 
 
 def open_client(targets: Sequence[str], *, timeout: float = 5.0) -> Client:
-    """Creates a client for the targets, with the command's TLS flags.
+    """Creates a client for the targets, with the command's TLS flags. Its values are the stored bytes.
 
     The default timeout, in seconds, is longer than an application's, so that commands work on busy nodes.
     """
-    return Client(targets, timeout=timeout, tls=current_tls())
+    return ClientHost(Client(targets, timeout=timeout, tls=current_tls())).view(STORED)
 
 
 def current_tls() -> Tls | None:

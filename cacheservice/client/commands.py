@@ -193,7 +193,11 @@ class Commands(ABC, Generic[Value]):
             if cached_data is not None:
                 if self._telemetry.is_enabled:
                     self._telemetry.count(Outcome.HIT)  # No span: it would take longer than this read.
-                return cached_data if self._values.is_plain else self._values.read(key, cached_data, default)
+                return (
+                    cached_data
+                    if cached_data < self._values.plain_below
+                    else self._values.read(key, cached_data, default)
+                )
         router = self._opened
         if router is None or read_preference is not None or self._telemetry.is_enabled:
             return await self._get(key, default, read_preference)
@@ -211,7 +215,7 @@ class Commands(ABC, Generic[Value]):
             return await self._get(key, default, None)
         if value is None:
             return default
-        return value if self._values.is_plain else self._values.read(key, value, default)
+        return value if value < self._values.plain_below else self._values.read(key, value, default)
 
     async def _get(
         self, key: str, default: Default, read_preference: ReadPreference | None

@@ -14,6 +14,7 @@ from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.host import Host
 from cacheservice.client.values.arguments import Duration, checked_seconds
 from cacheservice.client.values.codecs import Value
+from cacheservice.client.values.values import Reading
 from cacheservice.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -99,7 +100,7 @@ class Subscription(Generic[Value]):
         try:
             if isinstance(item, TopicGap):
                 return item
-            value: Any = self._cache.values.read(self.topic, item, _UNDECODABLE)
+            value: Any = self._cache.values.read(self.topic, item, _UNDECODABLE, Reading.ELEMENT)
             return TopicGap(1) if value is _UNDECODABLE else TopicMessage(value)
         except BaseException:
             self.pending.appendleft(item)  # The codec was interrupted.

@@ -10,6 +10,8 @@ import pytest
 import pytest_asyncio
 
 from cacheservice import Client
+from cacheservice.client.client import ClientHost
+from cacheservice.client.values.values import STORED
 from cacheservice.testing import LocalCluster
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, started
 from clients.conformance.languages import BUILDERS, STUB_BUILDERS
@@ -70,7 +72,7 @@ async def cluster() -> AsyncIterator[LocalCluster]:
 async def raw(cluster: LocalCluster) -> AsyncIterator[Client]:
     """The runner's own client, which reads and writes the stored bytes."""
     async with Client(cluster.addresses, timeout=WAIT_SECONDS) as client:
-        yield client
+        yield ClientHost(client).view(STORED)
 
 
 @pytest_asyncio.fixture(loop_scope="module")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import random
+import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -182,6 +183,18 @@ async def test_languages_read_each_others_values(clients: list[Adapter], raw: Cl
             assert await reader("get_many", keys=list(values)) == values, (writer, reader)
             assert [await reader("get_or_load", key=each) for each in values] == list(values.values())
         await raw.delete_many(values)
+
+
+async def test_a_client_that_does_not_compress_reads_compressed_values(
+    adapter: Adapter, cluster: LocalCluster, raw: Client, key: str
+) -> None:
+    await raw.set(key, COMPRESSED + zlib.compress(b'"text"'))
+    message = Attempt(request_id=7).SerializeToString()
+    await raw.set(f"{key}:message", COMPRESSED + zlib.compress(message))
+    async with adapter.opened(cluster.addresses[0], compress_above=None):
+        assert await adapter("get", key=key) == await adapter("get_or_load", key=key) == "text"
+        await adapter("copy", key=f"{key}:message", to=f"{key}:copy", message=True)
+    assert await raw.get(f"{key}:copy") == message
 
 
 async def test_a_miss_an_absence_and_an_undecodable_value_differ(

@@ -2,8 +2,10 @@ package cacheservice
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"strings"
 	"time"
 
@@ -175,18 +177,11 @@ func (c Cache[T]) encode(value T) ([]byte, error) {
 	if err != nil {
 		return nil, invalid("value", "one that the codec keeps as it is", err)
 	}
-	if above := c.client.compressAbove; above > 0 {
-		data = envelope.Wrap(data, above)
-	}
-	return data, nil
+	return envelope.Wrap(data, cmp.Or(c.client.compressAbove, math.MaxInt)), nil
 }
 
 func (c Cache[T]) decode(data []byte) (value T, err error) {
-	// Other formats may start with a marker by chance, but JSON cannot.
-	if _, isJSON := c.codec.(jsonCodec[T]); isJSON || c.client.compressAbove > 0 {
-		data, err = envelope.Unwrap(data)
-	}
-	if err == nil {
+	if data, err = envelope.Unwrap(data); err == nil {
 		value, err = c.codec.Decode(data)
 	}
 	if err != nil {

@@ -48,8 +48,8 @@ type Config struct {
 	// application's answer, which never does. If ok is false, the client decides; see [Cache.GetOrLoad]. If it does
 	// not know the error, it asks again about those that it wraps.
 	IsOutage func(err error) (isOutage, ok bool)
-	// CompressAbove compresses values of more bytes than this; 0 turns compression off. Typed views read compressed
-	// values in any case. With other codecs, either all clients of a key have it on, with any threshold, or none.
+	// CompressAbove compresses values of more bytes than this; 0 turns compression off. Compressed values
+	// are read in any case.
 	CompressAbove int
 	// TLS turns TLS on. Set its ServerName if the certificates do not contain the addresses that nodes advertise.
 	TLS *tls.Config

@@ -13,6 +13,7 @@ import (
 
 	. "cacheservice"
 	"cacheservice/cachetest"
+	driver "cacheservice/driver/v1"
 	"cacheservice/internal/origin"
 	"cacheservice/internal/ring"
 	pb "cacheservice/v1"
@@ -57,27 +58,32 @@ func TestValueVectors(t *testing.T) {
 		}
 	}
 	config := cachetest.NewServer(t).Config()
-	raw := newFixture(t, config).client
+	plain := newFixture(t, config).client
+	raw := driver.NewDriverServiceClient(plain.Conn())
 	config.CompressAbove = 64
 	f := newFixture(t, config)
 	f.is(json.Unmarshal(must(os.ReadFile("../conformance/vectors/values.json")), &vectors), nil)
 	f.equal(min(len(vectors.Compression), len(vectors.Undecodable), len(vectors.JSON)) > 0, true)
 	write := func(c *Client, data string) { must(c.Set(f.ctx, f.key, must(hex.DecodeString(data)))) }
+	store := func(data string) { must(plain.SetStored(f.ctx, f.key, must(hex.DecodeString(data)))) }
 	read := func(c *Client) string { return hex.EncodeToString(must(c.Get(f.ctx, f.key))) }
 	for _, v := range vectors.Compression {
-		write(raw, v.Stored)
+		store(v.Stored)
+		f.equal(read(f.client), v.Plain)
+		f.equal(read(plain), v.Plain)
+		write(plain, v.Plain)
 		f.equal(read(f.client), v.Plain)
 		write(f.client, v.Plain)
 		if f.equal(read(f.client), v.Plain); v.Exact {
-			f.equal(read(raw), v.Stored)
+			f.equal(hex.EncodeToString(must(raw.Get(f.ctx, &driver.GetRequest{Key: f.key})).Value), v.Stored)
 		}
 	}
 	for _, v := range vectors.Undecodable {
-		write(raw, v.Stored)
+		store(v.Stored)
 		f.is(errorOf(f.client.Get(f.ctx, f.key)), ErrUndecodable)
 	}
 	for _, v := range vectors.JSON {
-		write(raw, v.Stored)
+		store(v.Stored)
 		f.equal(must(Typed[any](f.client).Get(f.ctx, f.key)), v.Value)
 	}
 }

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import pydantic
 import pytest
 import redis
 from typer.testing import CliRunner
@@ -194,6 +195,12 @@ def test_queries_decode_and_decompress_values(node: ProcessCluster) -> None:
         for view, make in zip(views, (dict, dict, Note), strict=True):
             assert contents(view, stored(view, *(make(text=text) for text in texts))) == list(zip(texts))
         assert contents(cache, stored(cache, b"1", b"2")) == [(1,), (2,)]
+
+
+def test_a_typed_value_with_unset_fields_has_all_its_columns(cache: SyncClient) -> None:
+    model = pydantic.create_model("Overrides", language=(str, "en"), size=(int, 1))
+    view = cache.typed(model)
+    assert contents(view, stored(view, model(size=2))) == [("en", 2)]
 
 
 def test_compressed_values_expand_a_few_at_a_time(node: ProcessCluster) -> None:

@@ -37,6 +37,7 @@ from cacheservice.client.values.arguments import (
     checked_uint32,
 )
 from cacheservice.client.values.codecs import Value
+from cacheservice.client.values.values import Reading
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
     REQUEST_ID_KEY,
@@ -226,14 +227,14 @@ class ValueList(Collection[Value]):
         if isinstance(found, pb.ListPushRequest):
             elements = elements[request.first :][: request.count or None]
         decode = self._client.values.decode
-        return [decode(self.key, data) for data in elements]
+        return [decode(self.key, data, Reading.ELEMENT) for data in elements]
 
     async def _decode_popped(self, pop: Pop, encoded: Sequence[bytes]) -> list[Value]:
         elements: list[Value] = []
         errors: dict[int, UndecodableValue] = {}
         for position, data in enumerate(encoded):
             try:
-                elements.append(self._client.values.decode(self.key, data))
+                elements.append(self._client.values.decode(self.key, data, Reading.ELEMENT))
             except UndecodableValue as error:
                 errors[position] = error
         if not errors:

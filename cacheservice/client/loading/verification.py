@@ -7,7 +7,7 @@ from typing import Any
 
 from xxhash import xxh3_64_intdigest
 
-from cacheservice.client.values.values import Values
+from cacheservice.client.values.values import Reading, Values
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.util.interruptions import raise_if_interrupted
 
@@ -34,7 +34,7 @@ def compare(values: Values[Any], key: str, cached: bytes | None, loaded: bytes |
 def _are_equal(values: Values[Any], key: str, cached: bytes, loaded: bytes) -> bool:
     """Whether two different encodings mean the same value, as when another process has encoded one."""
     try:
-        one, other = values.decode(key, cached), values.decode(key, loaded)
+        one, other = (values.decode(key, data, Reading.LOADED) for data in (cached, loaded))
         return values.encode(key, one) == values.encode(key, other) or _have_same_state(one, other)
     except Exception as error:  # A value that cannot be encoded again, or pickled.
         raise_if_interrupted(error)

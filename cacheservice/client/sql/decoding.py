@@ -24,7 +24,7 @@ Misfit = Callable[[int, str], None]
 _COMPRESSED_SLICE_BYTES = 32 * 1024
 """zlib expands data about 1,000 times at most."""
 _TYPED_START = '{"schema":"'
-_TYPED = r'(?s)^\{"schema":"[0-9a-f]{16}","value":(.*)\}$'
+_TYPED = r'(?s)^\{"schema":"[0-9a-f]{16}"(?:,"details":[^:]*)?,"value":(.*)\}$'
 """What PydanticCodec puts around a value."""
 _OBJECT_START = {"json": re.compile(rb"[ \t\r\n]*\{"), "msgpack": re.compile(rb"[\x80-\x8f\xde\xdf]")}
 _PAIRS = json.JSONDecoder(object_pairs_hook=list, parse_int=str)

@@ -84,7 +84,7 @@ from cacheservice.client.values.arguments import (
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key, checked_keys, distinct, valid_keys
 from cacheservice.client.values.results import Invalidated, Lookup, Outcome, RateLimitResult, SetResult
-from cacheservice.client.values.values import Values
+from cacheservice.client.values.values import Reading, Values
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.driver.v1.driver_pb2 import GetRequest, KeyOperation
 from cacheservice.errors import (
@@ -1016,14 +1016,14 @@ class SyncValueList(SyncCollection[Value]):
         if isinstance(found, pb.ListPushRequest):
             elements = elements[request.first :][: request.count or None]
         decode = self._client.values.decode
-        return [decode(self.key, data) for data in elements]
+        return [decode(self.key, data, Reading.ELEMENT) for data in elements]
 
     def _decode_popped(self, pop: Pop, encoded: Sequence[bytes]) -> list[Value]:
         elements: list[Value] = []
         errors: dict[int, UndecodableValue] = {}
         for position, data in enumerate(encoded):
             try:
-                elements.append(self._client.values.decode(self.key, data))
+                elements.append(self._client.values.decode(self.key, data, Reading.ELEMENT))
             except UndecodableValue as error:
                 errors[position] = error
         if not errors:

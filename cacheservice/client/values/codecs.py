@@ -86,7 +86,7 @@ class MsgspecCodec(Generic[Decoded]):
 
     With `type`, for instance a msgspec.Struct, a dataclass or list[int], values are decoded to that type, and
     values that do not match it are errors. Otherwise they become dict, list, str and so on. Requires the
-    extra cacheservice[msgspec]. It cannot read counters, which are decimal text: use `incr(key, 0)`.
+    extra cacheservice[msgspec].
     """
 
     def __init__(self, type: type[Decoded] | None = None) -> None:  # noqa: A002
@@ -99,11 +99,12 @@ class MsgspecCodec(Generic[Decoded]):
         self._decoder: Any = msgpack.Decoder(Any if type is None else type)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return MsgspecCodec, (self.type,)
+        return type(self), (self.type,)
 
     def encode(self, value: Decoded) -> bytes:
         data: bytes = self._encoder.encode(value)
-        return data
+        # The short form of 48 to 57 is one digit, like a counter. This is their form as a uint 8.
+        return b"\xcc" + data if len(data) == 1 and data.isdigit() else data
 
     def decode(self, data: bytes) -> Decoded:
         value: Decoded = self._decoder.decode(data)

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import copyreg
 import json
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import MISSING, fields, is_dataclass
-from datetime import date, datetime
-from decimal import Decimal
+from collections.abc import Mapping, Sequence
+from dataclasses import MISSING
 from functools import lru_cache
 from hashlib import sha256
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Generic, Literal, Union, get_args, get_origin
-from uuid import UUID
 
 from typing_extensions import get_type_hints, is_typeddict
 
@@ -24,6 +21,7 @@ from cacheservice.client.values.codecs import (
     ProtobufCodec,
     is_message_class,
 )
+from cacheservice.client.values.exactness import Restorer, check_unchanged, details_of, restorer
 from cacheservice.util.interruptions import raise_if_interrupted
 
 if TYPE_CHECKING:
@@ -34,7 +32,9 @@ MAX_CACHED_CODECS = 1_000
 """Number of types whose codecs are kept. Building one takes about a millisecond."""
 
 _JSON_SCALARS = (str, int, float, bool, NoneType)
-_SCALARS = frozenset({*_JSON_SCALARS, bytes, date, datetime, Decimal, UUID})
+_DETAILS = b',"details":'
+_MAX_CACHED_DETAILS = 1_000
+_VALUE = b',"value":'
 
 # cloudpickle would copy this sentinel along with a dataclass, which Pydantic then refuses.
 copyreg.pickle(type(MISSING), lambda _: "MISSING")
@@ -46,6 +46,7 @@ class PydanticCodec(Generic[Decoded]):
 
     A value is stored as `{"schema":"FINGERPRINT","value":...}`. The fingerprint covers the names of classes,
     and the names, types and constraints of their fields. A value with another fingerprint counts as a miss.
+    If the type can have time zones or unset fields, `"details"` with these comes before `"value"`.
     With `check_schema=False`, the value is plain JSON with the fields' aliases, and any JSON that passes
     validation is accepted.
 
@@ -64,14 +65,15 @@ class PydanticCodec(Generic[Decoded]):
         self.check_schema = check_schema
         try:
             self._adapter = _adapter(type)
-            fingerprint = _fingerprint(_without_none(type))
+            fingerprint, self._has_details = _structure(_without_none(type))
         except PydanticUserError as error:
             reason = error.message.partition(". ")[0]
             raise TypeError(
                 f"values of {type!r} cannot be cached: use a dataclass or a Pydantic model, or choose a codec"
                 f" ({reason})"
             ) from error
-        self._prefix = b'{"schema":"%s","value":' % fingerprint.encode()
+        self._head = b'{"schema":"%s"' % fingerprint.encode()
+        self._prefix, self._detailed = self._head + _VALUE, self._head + _DETAILS
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.type, self.check_schema)
@@ -79,15 +81,42 @@ class PydanticCodec(Generic[Decoded]):
     def encode(self, value: Decoded) -> bytes:
         by_alias = not self.check_schema
         data = self._adapter.dump_json((value,), by_alias=by_alias, round_trip=True, warnings=False)[1:-1]
-        _check_unchanged(value, self._validate(data), "value")
-        return b"%s%s}" % (self._prefix, data) if self.check_schema else data
+        read = self._validate(data)
+        details = details_of(value, read) if self.check_schema else None
+        check_unchanged(
+            value, read if details is None else restorer(details)(read), with_details=self.check_schema
+        )
+        if not self.check_schema:
+            return data
+        if details is None and not self._has_details:
+            return b"%s%s}" % (self._prefix, data)
+        return b"%s%s%s%s}" % (
+            self._detailed,
+            json.dumps(details, separators=(",", ":")).encode(),
+            _VALUE,
+            data,
+        )
 
     def decode(self, data: bytes) -> Decoded:
         if not self.check_schema:
             return self._validate(data)
-        if not (data.startswith(self._prefix) and data.endswith(b"}")):
+        if data.startswith(self._prefix) and data.endswith(b"}"):
+            return self._validate(data[len(self._prefix) : -1])
+        if not (data.startswith(self._detailed) and data.endswith(b"}")):
             raise ValueError(f"it was not written with the current schema of {self.type!r}")
-        return self._validate(data[len(self._prefix) : -1])
+        end = data.index(_VALUE)  # The details have no object, and so no colon after a string.
+        value, details = self._validate(data[end + len(_VALUE) : -1]), data[len(self._detailed) : end]
+        if details == b"null":
+            return value
+        restore = _cached_restorer if len(details) < _MAX_CACHED_DETAILS else _restorer
+        restored: Decoded = restore(details)(value)
+        return restored
+
+    def decode_loaded(self, data: bytes) -> Decoded:
+        """Like `decode`, but refuses a value whose writer may have dropped details: it can be loaded."""
+        if self._has_details and data.startswith(self._prefix):
+            raise ValueError("it was written without its time zones and unset fields")
+        return self.decode(data)
 
     def _validate(self, data: bytes) -> Decoded:
         value: Decoded
@@ -105,14 +134,30 @@ def _adapter(kind: Any) -> TypeAdapter[tuple[Any]]:
     return TypeAdapter(tuple[kind], config=config)
 
 
-def _fingerprint(kind: Any) -> str:
-    """Returns a 64-bit hash of the type's JSON Schema, without its documentation and default values."""
+def _restorer(details: bytes) -> Restorer:
+    return restorer(json.loads(details))
+
+
+_cached_restorer = lru_cache(256)(_restorer)
+
+
+def _structure(kind: Any) -> tuple[str, bool]:
+    """Returns a 64-bit hash of the type's JSON Schema, without its documentation and default values.
+
+    Also returns whether the type has times, or models with fields that may be unset.
+    """
     from pydantic.json_schema import GenerateJsonSchema
+
+    has_details = False
 
     class Structure(GenerateJsonSchema):
         def generate_inner(self, schema: Any) -> dict[str, Any]:
             # Metadata holds documentation, and annotations such as SkipJsonSchema that hide stored fields.
             bare: Any = {name: part for name, part in schema.items() if name != "metadata"}
+            nonlocal has_details
+            has_details |= bare["type"] == "datetime" or (
+                bare["type"] == "model-field" and bare["schema"]["type"] == "default"
+            )
             return super().generate_inner(bare)
 
         def default_schema(self, schema: Any) -> dict[str, Any]:
@@ -128,69 +173,16 @@ def _fingerprint(kind: Any) -> str:
 
     schema = _adapter(kind).json_schema(by_alias=False, schema_generator=Structure)
     schema = json.loads(json.dumps(schema), object_hook=without_docstring)
-    return sha256(json.dumps(schema, sort_keys=True).encode()).hexdigest()[:16]
+    return sha256(json.dumps(schema, sort_keys=True).encode()).hexdigest()[:16], has_details
 
 
-def has_iterator(value: Any) -> bool:
-    """Whether the value is an iterator, or has one among its elements and fields."""
-    seen: dict[int, Any] = {}
-    ahead = [value]
-    while ahead:
-        part = ahead.pop()
-        if isinstance(part, Iterator):
-            return True
-        if id(part) not in seen:
-            seen[id(part)] = part
-            ahead += (_parts(part) or {}).values()
-    return False
+class _CheckedMsgspecCodec(MsgspecCodec[Any]):
+    """The codec for the results of a function, which refuses those that would be read back changed."""
 
-
-def _check_unchanged(written: Any, read: Any, path: str) -> None:
-    """Raises ValueError, naming the first field that differs, unless the two values have the same content.
-
-    Containers are compared field by field, because a class's `==` may compare only an id.
-    """
-    if _class_of(written) is not _class_of(read) and {type(written), type(read)} != {list, tuple}:
-        is_record = _is_model(type(written)) or is_dataclass(written)
-        if is_record or written != read:
-            raise ValueError(
-                f"{path} is {type(written).__name__}, but would be read as {type(read).__name__}"
-            )
-    before, after = _parts(written), _parts(read)
-    # In the hour that repeats when daylight saving time ends, == is false across time zones (PEP 495).
-    if before is None and (
-        written == read or (isinstance(written, datetime) and written.isoformat() == read.isoformat())
-    ):
-        return
-    if before is None or after is None or before.keys() != after.keys():
-        raise ValueError(f"{path} would be changed by storing it as JSON")
-    for name, part in before.items():
-        if type(part) not in _SCALARS or part != after[name]:
-            _check_unchanged(part, after[name], f"{path}.{'*' if name is part else name}")
-
-
-def _is_model(kind: type) -> bool:
-    return "__pydantic_generic_metadata__" in vars(kind)
-
-
-def _class_of(value: Any) -> Any:
-    """Returns the value's class; `Page` for an instance of the generic model `Page[User]`."""
-    kind = type(value)
-    return (_is_model(kind) and kind.__pydantic_generic_metadata__["origin"]) or kind
-
-
-def _parts(value: Any) -> Mapping[Any, Any] | None:
-    """Returns the fields or items of a value, or None if it is not a container."""
-    if _is_model(type(value)):
-        declared: dict[str, Any] = {name: vars(value).get(name) for name in type(value).model_fields}
-        return {**declared, **(value.model_extra or {}), **(value.__pydantic_private__ or {})}
-    if isinstance(value, set | frozenset):
-        return {member: member for member in value}
-    if is_dataclass(value):
-        return {field.name: getattr(value, field.name) for field in fields(value)}
-    if isinstance(value, list | tuple):
-        return dict(enumerate(value))
-    return value if isinstance(value, Mapping) else None
+    def encode(self, value: Any) -> bytes:
+        data = super().encode(value)
+        check_unchanged(value, self.decode(data), with_details=True)
+        return data
 
 
 _cached_codec = lru_cache(MAX_CACHED_CODECS)(lambda kind, _spelling: PydanticCodec(kind))
@@ -230,7 +222,7 @@ def codec_for_result(declared: Any, codec: Codec[Any] | None) -> Codec[Any] | No
     if is_message_class(kind):
         return ProtobufCodec(kind)
     if isinstance(codec, MsgspecCodec):
-        return MsgspecCodec(kind)
+        return _CheckedMsgspecCodec(kind)
     if isinstance(codec, PydanticCodec) and not codec.check_schema:
         return PydanticCodec(kind, check_schema=False)
     return codec_for_type(kind)

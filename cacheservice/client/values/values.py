@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import logging
+import re
 import zlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from inspect import getattr_static, isfunction
 from typing import Any, Final, Generic, TypeVar, cast
 
 from cacheservice.client.values.arguments import checked_uint64
-from cacheservice.client.values.codecs import Codec, Value
+from cacheservice.client.values.codecs import Codec, MsgspecCodec, Value
+from cacheservice.client.values.typed import PydanticCodec
 from cacheservice.errors import InvalidArgument, UndecodableValue, format_key
 from cacheservice.util.interruptions import raise_if_interrupted
 
@@ -21,6 +24,8 @@ UNCHANGED = b"\xc1CS="
 MAX_BYTES = 64 * 1024 * 1024
 """Maximum size before compression, in bytes. Larger values are not compressed."""
 
+_MARKED = COMPRESSED[:-1]
+_COUNTER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _LEVEL = 1
 
 
@@ -57,6 +62,21 @@ _log = logging.getLogger(__name__)
 Default = TypeVar("Default")
 
 
+class Reading(Enum):
+    """What is read."""
+
+    ENTRY = auto()
+    """The value of a key or a field, which may be a counter."""
+    ELEMENT = auto()
+    """An element of a list, or a message."""
+    LOADED = auto()
+    """A value that its reader loads again if it cannot be decoded."""
+
+
+_ENTRY: Final = Reading.ENTRY
+_LOADED: Final = Reading.LOADED
+
+
 @dataclass(slots=True)
 class _Counts:
     undecodable: int = 0
@@ -66,8 +86,7 @@ class _Counts:
 class Values(Generic[Value]):
     """Encodes values with the codec and compresses large ones (above `compress_above` bytes), and back.
 
-    Without a codec, values are bytes. Without `compress_above`, nothing is compressed, and markers have no
-    meaning.
+    Without a codec, values are bytes. Compressed values are read whatever `compress_above` is.
     """
 
     def __init__(self, codec: Codec[Value] | None, compress_above: int | None) -> None:
@@ -75,8 +94,8 @@ class Values(Generic[Value]):
             raise TypeError(f"codec must be an object, not a class: {codec.__name__}()")
         if codec is not None and not (hasattr(codec, "encode") and hasattr(codec, "decode")):
             raise TypeError(f"codec must have `encode` and `decode`; for a type, use cache.typed({codec!r})")
-        self.is_plain = codec is None and compress_above is None
-        """Whether values are stored unchanged, so that `decode` can be skipped."""
+        self.plain_below = _MARKED if codec is None else b""
+        """Data that sorts before this is its own value, so that `decode` can be skipped."""
         self.allows_absence = True
         """Whether a read-through call may return None. If not, a cached absence counts as undecodable."""
         self.counts = _Counts()
@@ -104,18 +123,25 @@ class Values(Generic[Value]):
         else:
             hint = "with codec=JsonCodec(), or through cache.typed(TYPE), a client accepts other types"
             raise TypeError(f"a value must be bytes, not {type(value).__name__}; {hint}")
-        return data if self._compress_above is None else compress(data, self._compress_above)
+        return compress(data, MAX_BYTES if self._compress_above is None else self._compress_above)
 
-    def decode(self, key: str, data: bytes) -> Value:
+    def decode(self, key: str, data: bytes, reading: Reading = _ENTRY) -> Value:
         """Decodes a value. Raises UndecodableValue if it was written with another codec or is damaged."""
+        codec = self.codec
         value: Any
         try:
-            value = data if self._compress_above is None else decompress(data)
-            if self.codec is not None:
-                value = self.codec.decode(value)
+            value = decompress(data) if data.startswith(_MARKED) else data
+            if reading is _LOADED and type(codec) is PydanticCodec:
+                value = codec.decode_loaded(value)
+            elif len(data) == 1 and reading is _ENTRY and isinstance(codec, MsgspecCodec) and data.isdigit():
+                value = int(data)  # As MessagePack, it would be another number.
+            elif codec is not None:
+                value = codec.decode(value)
         except Exception as error:
             raise_if_interrupted(error)
-            by = "decompression" if self.codec is None else type(self.codec).__name__
+            if reading is _ENTRY and _COUNTER.fullmatch(data):
+                return cast("Value", int(data))
+            by = "decompression" if codec is None else type(codec).__name__
             raise UndecodableValue(
                 f"the value of {format_key(key)} cannot be decoded by {by}: {_describe_error(error)}", key=key
             ) from error
@@ -124,29 +150,33 @@ class Values(Generic[Value]):
 
     def can_decode(self, data: bytes) -> bool:
         try:
-            self.decode("", data)
+            self.decode("", data, Reading.LOADED)
         except UndecodableValue:
             return False
         return True
 
-    def read(self, key: str, data: bytes, default: Default) -> Value | Default:
+    def read(self, key: str, data: bytes, default: Default, reading: Reading = _ENTRY) -> Value | Default:
         """Decodes a value. Returns `default` if that fails, so that undecodable values count as misses."""
-        if self.is_plain:
+        if data < self.plain_below:
             return data  # type: ignore[return-value]
         try:
-            return self.decode(key, data)
+            return self.decode(key, data, reading)
         except UndecodableValue as error:
             self.counts.undecodable += 1
             level = logging.WARNING if self.counts.undecodable == 1 else logging.DEBUG
             _log.log(level, "%s; undecodable values count as misses", error)
             return default
 
+    def are_plain(self, data: Iterable[bytes]) -> bool:
+        """Whether all of the data is its own value."""
+        return self.codec is None and max(data, default=b"") < self.plain_below
+
     def read_all(
         self, names: Sequence[str], data: Sequence[bytes], missing: Collection[int]
     ) -> list[Value | None]:
         """Decodes values in their order, with None for those that cannot be decoded, and at the positions in
         `missing`. The names are for messages."""
-        if self.is_plain and not missing:
+        if not missing and self.are_plain(data):
             return cast("list[Value | None]", list(data))
         return [
             None if row in missing else self.read(name, value, None)
@@ -156,7 +186,7 @@ class Values(Generic[Value]):
     def read_many(self, found: dict[str, bytes]) -> dict[str, Value]:
         """Decodes the values, and leaves out those that cannot be decoded."""
         values: Any = found
-        if not self.is_plain:
+        if not self.are_plain(found.values()):
             read = ((key, self.read(key, data, _UNDECODABLE)) for key, data in found.items())
             values = {key: value for key, value in read if value is not _UNDECODABLE}
         return cast("dict[str, Value]", values)
@@ -172,6 +202,18 @@ class Values(Generic[Value]):
         if not isinstance(data, bytes):
             raise TypeError(f"{name} must encode to bytes, not to {type(data).__name__}")
         return data
+
+
+class _Stored(Values[bytes]):
+    def encode(self, key: str, value: bytes) -> bytes:  # noqa: ARG002
+        return value
+
+    def decode(self, key: str, data: bytes, reading: Reading = _ENTRY) -> bytes:  # noqa: ARG002
+        return data
+
+
+STORED: Final = _Stored(None, None)
+"""The conversion for a view that has the bytes as the nodes store them, with their markers."""
 
 
 def _describe_error(error: Exception) -> str:

@@ -15,9 +15,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from cacheservice import Client, Codec, JsonCodec, MsgspecCodec, PickleCodec, SyncClient
+from cacheservice import Client, Codec, JsonCodec, MsgspecCodec, PickleCodec, PydanticCodec, SyncClient
 from cacheservice.client import Outcome
-from cacheservice.client.values.values import COMPRESSED, UNCHANGED, Values
+from cacheservice.client.client import ClientHost
+from cacheservice.client.values.values import COMPRESSED, STORED, UNCHANGED, Values
 from cacheservice.errors import InvalidArgument, NotACounter, UndecodableValue
 from tests.effort import examples
 
@@ -82,8 +83,8 @@ def test_json_and_pickle_round_trips(value: Any, above: int | None) -> None:
 @given(value=marked, above=limits)
 def test_bytes_round_trips(value: bytes, above: int | None) -> None:
     values = Values(None, above)
-    assert values.is_plain is (above is None)
     assert values.decode("k", values.encode("k", value)) == value
+    assert Values(None, None).read("k", values.encode("k", value), None) == value
 
 
 @given(found=st.dictionaries(st.text(), json_values, max_size=10), above=limits)
@@ -159,15 +160,14 @@ async def test_values_too_large_for_the_stream(address: str, stack: AsyncExitSta
     assert await plain.get("b") == b'"' + large.encode() + b'"'
 
 
-async def test_a_client_without_the_codec_sees_the_compressed_bytes(
-    cache: Client[Any], plain: Client
-) -> None:
+async def test_a_client_without_the_option_reads_compressed_values(cache: Client[Any], plain: Client) -> None:
     await cache.set_many({"short": "text", "long": ["text"] * 1_000})
     assert await plain.get("short") == b'"text"'
-    seen = await plain.get("long") or b""
+    seen, whole = await ClientHost(plain).view(STORED).get("long"), JsonCodec().encode(["text"] * 1_000)
     assert seen.startswith(COMPRESSED)
-    assert zlib.decompress(seen[len(COMPRESSED) :]) == JsonCodec().encode(["text"] * 1_000)
-    assert (await plain.lookup("long")).value == seen
+    assert zlib.decompress(seen[len(COMPRESSED) :]) == whole
+    assert await plain.get("long") == (await plain.lookup("long")).value == whole
+    assert await plain.get_many(["long"]) == await plain.get_or_load_many(["long"], print) == {"long": whole}
     [entry] = [each async for each in cache.scan("long", values=True)]
     assert (entry.size, entry.value) == (len(seen), ["text"] * 1_000)
     await plain.set("long", b'["not compressed"]')
@@ -182,8 +182,9 @@ async def test_compression_needs_no_codec(address: str, stack: AsyncExitStack, p
     values = {"long": b"v" * 3_000, "short": b"v", "marked": COMPRESSED, "too": UNCHANGED}
     await cache.set_many(values)
     assert await other.get_many(values) == values
-    assert len(await plain.get("long") or b"") < 100
-    assert await plain.get("marked") == UNCHANGED + COMPRESSED
+    assert await plain.get_many(values) == values
+    assert len(await ClientHost(plain).view(STORED).get("long")) < 100
+    assert await ClientHost(plain).view(STORED).get("marked") == UNCHANGED + COMPRESSED
     wrong: Any = "text"
     with pytest.raises(TypeError, match="must be bytes"):
         await cache.set("k", wrong)
@@ -200,7 +201,11 @@ async def test_compression_makes_room_for_more_than_a_node_takes(cache: Client[A
 async def test_bytes_that_the_codec_cannot_decode_count_as_missing(
     cache: Client[Any], plain: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await plain.set_many({"good": b"1", "bad": b'{"a":', "bomb": COMPRESSED + b"no zlib"})
+    await (
+        ClientHost(plain)
+        .view(STORED)
+        .set_many({"good": b"1", "bad": b'{"a":', "bomb": COMPRESSED + b"no zlib"})
+    )
     assert await cache.get_many(["good", "bad", "bomb"]) == {"good": 1}
     assert [await cache.get("bad"), await cache.get("bad", 5), await cache.get("bomb")] == [None, 5, None]
     entries = {entry.key: entry.value async for entry in cache.scan(values=True)}
@@ -307,3 +312,23 @@ def test_msgspec_that_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "msgspec", None)
     with pytest.raises(ImportError, match=r"pip install 'cacheservice\[msgspec\]'"):
         MsgspecCodec()
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgspecCodec(), PickleCodec(), PydanticCodec(int)], ids=type)
+async def test_a_counter_is_its_number_and_a_number_is_no_counter(plain, codec):
+    cache = plain.with_codec(codec)
+    for number in (-(2**63), -5, 0, 5, 48, 53, 57, 80, 2**63 - 1):
+        await cache.delete("counter")
+        await cache.incr("counter", 0, initial=number)
+        await cache.set("number", number)
+        await cache.list("list").push(number)
+        assert await cache.get("counter") == (await cache.lookup("counter")).value == number
+        assert await cache.get_many(["counter", "number"]) == {"counter": number, "number": number}
+        assert (await cache.list("list").pop()).elements == [number]
+
+
+async def test_the_short_form_of_messagepack_is_no_counter_in_a_load_or_a_list(plain):
+    await plain.set("loaded", b"5")
+    await plain.list("list").push(b"5")
+    cache = plain.with_codec(MsgspecCodec())
+    assert [await cache.get_or_load("loaded", print), *await cache.list("list").range()] == [53, 53]

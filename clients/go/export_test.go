@@ -1,0 +1,12 @@
+package cacheservice
+
+import "context"
+
+// SetStored writes bytes as they are, without markers.
+func (c *Client) SetStored(ctx context.Context, key string, data []byte) (uint64, error) {
+	o, err := parseWriteOptions(nil)
+	if err != nil {
+		return 0, err
+	}
+	return c.cluster.set(ctx, o.request(key, data))
+}
