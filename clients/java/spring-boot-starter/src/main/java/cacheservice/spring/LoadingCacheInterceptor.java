@@ -7,6 +7,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
@@ -16,7 +17,7 @@ import org.aopalliance.intercept.MethodInvocation;
 import org.springframework.aop.ProxyMethodInvocation;
 import org.springframework.aop.framework.AopProxyUtils;
 import org.springframework.aop.interceptor.ExposeInvocationInterceptor;
-import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.cache.Cache;
 import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.cache.interceptor.CacheOperation;
@@ -45,11 +46,12 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
   private static final ThreadLocal<SpringsCall> STARTING = new ThreadLocal<>();
 
   private final Map<AnnotatedElementKey, ResolvableType> valueTypes = new ConcurrentHashMap<>();
-  private final BeanFactory beans;
+  private final KeyExpressions keys = new KeyExpressions();
+  private final ConfigurableListableBeanFactory beans;
   private List<TaskDecorator> decorators;
   private volatile boolean started;
 
-  LoadingCacheInterceptor(CacheInterceptor original, BeanFactory beans) {
+  LoadingCacheInterceptor(CacheInterceptor original, ConfigurableListableBeanFactory beans) {
     this.beans = beans;
     setBeanFactory(beans);
     configure(original::getErrorHandler, original::getKeyGenerator, original::getCacheResolver, null);
@@ -60,6 +62,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
   public void afterSingletonsInstantiated() {
     super.afterSingletonsInstantiated();
     decorators = beans.getBeanProvider(TaskDecorator.class).orderedStream().toList();
+    keys.addAll(beans, getCacheOperationSource());
     started = true;
   }
 
@@ -182,7 +185,11 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       }
       CacheserviceCache cache = onlyCache();
       String key = cache.spell(generated);
-      Function<Transaction, Load> load = transaction -> new Load(cache, key, type, this::canPutToCache, transaction);
+      // Nobody shares the load of a key that is taken, but it needs a permit like any other.
+      Function<Transaction, Load> load =
+          isTaken(generated)
+              ? transaction -> new Load(cache, key + "#" + UUID.randomUUID(), type, value -> false, null)
+              : transaction -> new Load(cache, key, type, this::canPutToCache, transaction);
       Class<?> declared = getMethod().getReturnType();
       if (declared == CompletableFuture.class) {
         var caller = new Caller(decorators);
@@ -202,6 +209,10 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       return declared == Optional.class && !(value instanceof Optional) ? Optional.ofNullable(value) : value;
     }
 
+    private boolean isTaken(Object key) {
+      return keys.isTaken(getOperation(), key);
+    }
+
     /** A key that comes out differently here shows that the method would run for somebody else, such as the default tenant. */
     private void requireKey(CacheserviceCache cache, String key) {
       Operation here = again();
@@ -215,7 +226,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       boolean isCacheable = getOperation() instanceof CacheableOperation;
       views =
           getCaches().stream()
-              .<Cache>map(cache -> cache instanceof CacheserviceCache ours ? new OperationCache(ours, type, isCacheable, caller) : cache)
+              .<Cache>map(cache -> cache instanceof CacheserviceCache ours ? new OperationCache(ours, type, isCacheable, this::isTaken, caller) : cache)
               .toList();
     }
 

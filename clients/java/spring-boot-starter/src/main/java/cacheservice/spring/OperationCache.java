@@ -4,6 +4,7 @@ import cacheservice.Reservation;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
+import java.util.function.Predicate;
 import java.util.function.Supplier;
 import org.springframework.cache.Cache;
 import org.springframework.core.ResolvableType;
@@ -16,6 +17,7 @@ final class OperationCache implements Cache {
   final CacheserviceCache cache;
   private final ResolvableType type;
   private final boolean isCacheable;
+  private final Predicate<Object> isTaken;
   private final Caller caller;
   /** A future may be completed in another thread, and a publisher has the transaction of its subscriber. */
   private volatile Transaction callersTransaction, subscribersTransaction;
@@ -24,10 +26,11 @@ final class OperationCache implements Cache {
   private volatile Reservation reservation = Reservation.LOST;
 
   /** An entry that is not of this type is a miss. {@code caller} is null unless the method returns a future or a publisher. */
-  OperationCache(CacheserviceCache cache, ResolvableType type, boolean isCacheable, Caller caller) {
+  OperationCache(CacheserviceCache cache, ResolvableType type, boolean isCacheable, Predicate<Object> isTaken, Caller caller) {
     this.cache = cache;
     this.type = type;
     this.isCacheable = isCacheable;
+    this.isTaken = isTaken;
     this.caller = caller;
     if (caller != null) callersTransaction = cache.transaction();
   }
@@ -64,23 +67,29 @@ final class OperationCache implements Cache {
     return current != null ? current : callersTransaction;
   }
 
+  private CompletableFuture<ValueWrapper> lookup(Object key) {
+    readKey = cache.spell(key);
+    return isTaken.test(key) ? CompletableFuture.completedFuture(null) : cache.lookup(readKey, type, transaction());
+  }
+
   @Override
   public ValueWrapper get(Object key) {
-    return cache.lookup(readKey = cache.spell(key), type, transaction()).join();
+    return lookup(key).join();
   }
 
   /** Null tells Spring to run the method now, in the caller's thread. */
   @Override
   public CompletableFuture<ValueWrapper> retrieve(Object key) {
-    var found = cache.lookup(readKey = cache.spell(key), type, transaction());
+    var found = lookup(key);
     return caller.waits() && found.join() == null ? null : caller.follow(found);
   }
 
   @Override
   public void put(Object key, Object value) {
     String spelled = cache.spell(key);
-    if (isCacheable) cache.fill(spelled, value, take(spelled), transaction());
-    else cache.replace(spelled, value, cache.loadedOptions, take(spelled), transaction());
+    Reservation own = isTaken.test(key) ? Reservation.LOST : take(spelled);
+    if (isCacheable) cache.fill(spelled, value, own, transaction());
+    else cache.replace(spelled, value, cache.loadedOptions, own, transaction());
   }
 
   @Override
