@@ -851,6 +851,21 @@ async def outwait_overload(nodes: Nodes, step: Callable[[float], Awaitable[T]]) 
         await nodes.channel_type.sleep(pause)
 
 
+async def set_loaded(cache: Commands[bytes], values: Mapping[str, bytes]) -> ErrorsByKey:
+    """Writes values that were loaded without a lease, with their default time to live. Returns the errors."""
+    errors: ErrorsByKey = {}
+    for keys in parts(valid_keys(values, errors), MAX_KEYS_IN_FLIGHT):
+        writes = []
+        for key in keys:
+            data = cache._values.encode(key, values[key])
+            writes.append(
+                SetRpc(driver_pb2.SetRequest(key=key, value=data, expires_by_default=True), len(data))
+            )
+        results = zip(keys, await cache._execute_many(writes), strict=True)
+        errors |= {key: result for key, result in results if isinstance(result, CacheServiceError)}
+    return errors
+
+
 async def delete_unstored(
     cache: Commands[Any], failed: Mapping[str, CacheServiceError | None]
 ) -> ErrorsByKey:

@@ -120,12 +120,13 @@ class CacheServiceBackend(BytesBackend):
     - `secret`: signs pickles, so that nobody else can make the application run code. Of a list, the first
       signs, and all are accepted. It is required unless the region has a serializer without pickle.
     - `ttl`: how long nodes keep a value, in seconds; by default as its namespace says. It should exceed the
-      region's expiration_time, because dogpile serves the old value while a new one is made.
+      region's expiration_time, because dogpile serves the old value while a new one is made. If none of the
+      three is set, values get about a day; 0 prevents that.
     - `namespace`: the beginning of all keys ("dogpile"). Nodes can have settings for it.
     - `distributed_lock`: whether one caller in all processes makes a value (true), or one in each process.
     - `raise_errors`: lets errors of the cache reach the application. Otherwise a cache that is down has no
       values and stores none, and the log has a warning. In a journaled, strict or noeviction namespace, a
-      write that fails always raises.
+      write that fails always raises, and so does a deletion in a script.
 
     Others are ignored, as in dogpile's own backends.
     """
@@ -139,6 +140,8 @@ class CacheServiceBackend(BytesBackend):
         options["raise_errors"] = arguments.get("raise_errors", False)
         self._shared = SharedClient.of(arguments.get("targets", "localhost:7700"), options)
         self._ttl = arguments.get("ttl") or None
+        expiration_time = locals_of(CacheRegion.configure).get("expiration_time")
+        self._has_default_ttl = arguments.get("ttl") is None and expiration_time is None
         self._namespace = arguments.get("namespace", "dogpile")
         self._locks = _Locks(self._shared) if arguments.get("distributed_lock", True) else None
 
@@ -160,7 +163,7 @@ class CacheServiceBackend(BytesBackend):
     def set_serialized_multi(self, mapping: Mapping[KeyType, bytes]) -> None:
         values = {self._cache_key(key): value for key, value in mapping.items()}
         signed = {key: self._signed(key, data) for key, data in values.items()}
-        self._shared.set_many(signed, self._ttl, self._cache_key(""))
+        self._shared.set_many(signed, self._ttl, self._cache_key(""), is_loaded=self._has_default_ttl)
 
     def delete(self, key: KeyType) -> None:
         self.delete_multi([key])

@@ -13,6 +13,7 @@ import shlex
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, assert_never, get_args
@@ -39,7 +40,10 @@ from cacheservice.v1.cluster_pb2 import KeySet
 Kind = Literal["prefix", "pattern", "tag", "key"]
 
 MAX_BYTES: Final = 4 * 1024 * 1024
-"""Memory for the names: about 20,000 short ones. The prefix of a whole cache always fits."""
+"""Memory for the names of deletions, and as much for those of other writes: about 20,000 short ones each.
+
+The prefix of a whole cache always fits.
+"""
 RETRY_SECONDS: Final = 0.5
 _RECORD_BYTES: Final = 120
 
@@ -52,6 +56,8 @@ class _Failure:
 
     scope: str
     """The prefix of all keys of the adapter."""
+    is_deletion: bool
+    """Whether it takes the memory of deletions, which the many failed writes of an outage cannot use up."""
 
 
 class FailedWrites:
@@ -69,7 +75,8 @@ class FailedWrites:
         """The number of names that were given up."""
         self._client, self._circuit, self._retention = client, circuit, retention
         self._pending: dict[Kind, dict[str, _Failure]] = {kind: {} for kind in get_args(Kind)}
-        self._bytes = 0
+        self._bytes = Counter[bool]()
+        """By `_Failure.is_deletion`."""
         self._reported: set[str] = set()
         self._failed_attempts = 0
         self._removed_by_worker: mmap.mmap | None = None
@@ -83,22 +90,25 @@ class FailedWrites:
     def __len__(self) -> int:
         return sum(map(len, self._pending.values()))
 
-    def add(self, kind: Kind, names: Iterable[str], scope: str) -> None:
-        """Remembers what to remove. Beyond MAX_BYTES or MAX_PATTERNS, logs an error instead."""
+    def add(self, kind: Kind, names: Iterable[str], scope: str, *, is_deletion: bool = True) -> bool:
+        """Remembers what to remove. Beyond MAX_BYTES or MAX_PATTERNS, logs an error and returns False."""
         self._detect_fork()
-        pending = self._pending[kind]
+        pending, has_all = self._pending[kind], True
         with self._lock:
             for name in names:
-                size = 0 if name in pending else _size(name)
-                is_full = self._bytes + size > MAX_BYTES or (
-                    kind == "pattern" and len(pending) >= MAX_PATTERNS
-                )
-                if size and name != scope and is_full:
+                if name in pending:
+                    pending[name] = _Failure(scope, pending[name].is_deletion)
+                elif name != scope and (
+                    self._bytes[is_deletion] + _size(name) > MAX_BYTES
+                    or (kind == "pattern" and len(pending) >= MAX_PATTERNS)
+                ):
                     self._report(scope, "too many to remember")
+                    has_all = False
                 else:
-                    pending[name] = _Failure(scope)
-                    self._bytes += size
+                    pending[name] = _Failure(scope, is_deletion)
+                    self._bytes[is_deletion] += _size(name)
         self._start()
+        return has_all
 
     def covers(self, key: str, tags: Iterable[str] = ()) -> bool:
         """Whether the entry counts as a miss. Ask before the read, which a removal could overtake."""
@@ -144,7 +154,7 @@ class FailedWrites:
             for pending in self._pending.values():
                 while pending:
                     self._report(pending.popitem()[1].scope, "the process ends")
-            self._bytes = 0
+            self._bytes.clear()
 
     def _detect_fork(self) -> None:
         """Replaces what the parent's threads may hold, and what gevent has patched since.
@@ -163,7 +173,8 @@ class FailedWrites:
 
     def _forget_if_removed(self) -> None:
         if self._removed_by_worker is not None and self._removed_by_worker[0]:
-            self._removed_by_worker, self._bytes = None, 0
+            self._removed_by_worker = None
+            self._bytes.clear()
             for pending in self._pending.values():
                 pending.clear()
 
@@ -210,8 +221,7 @@ class FailedWrites:
                         continue
                     self._circuit.succeeded()
                     if pending.get(name) is due[name]:
-                        del pending[name]
-                        self._bytes -= _size(name)
+                        self._bytes[pending.pop(name).is_deletion] -= _size(name)
                 if not self and self._removed_by_worker is not None:
                     self._removed_by_worker[0] = 1
                     self._removed_by_worker = None

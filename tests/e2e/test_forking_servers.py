@@ -142,7 +142,7 @@ logging.getLogger(write_behind.__name__).addFilter(lambda _: is_ending.set())
 def task(name):
     cache = SyncClient(sys.argv[1:], timeout=10)
     cache.write_behind(lambda values: is_ending.wait() and print(*values, flush=True)).set(name, b"v")
-    SharedClient.of("127.0.0.1:1", {"timeout": 0.01}).delete_many([name], name)
+    SharedClient.of("127.0.0.1:1", {"timeout": 0.01}).set_many({name: b"v"}, None, name)
 
 child = multiprocessing.get_context("fork").Process(target=task, args=["multiprocessing"])
 child.start()

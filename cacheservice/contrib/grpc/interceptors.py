@@ -117,8 +117,7 @@ class AsyncCacheInterceptor(grpc.aio.ServerInterceptor):
             )
             self._invalidating.add(task)
             task.add_done_callback(self._invalidating.discard)
-        await asyncio.shield(task)
-        return await _send_async(context, reply)
+        return await _send_async(context, await asyncio.shield(task) or reply)
 
 
 class _Threads:
@@ -161,8 +160,8 @@ class _Threads:
             recorder.run(handler, request)
         finally:
             circuit, left = self._host.loads.circuit, time_left(context)
-            run_to_completion(method.after(recorder.reply, invalidation, left, circuit, self._call))
-        return _send(context, recorder.reply)
+            failure = run_to_completion(method.after(recorder.reply, invalidation, left, circuit, self._call))
+        return _send(context, failure or recorder.reply)
 
     async def _call(self, work: Callable[[Client[Any]], Any]) -> None:
         self._client.call(work, is_repeatable=True)

@@ -225,15 +225,17 @@ class Invalidations:
         left: float,
         circuit: CircuitBreaker,
         call: Callable[[Callable[[Client[Any]], Any]], Awaitable[None]],
-    ) -> None:
+    ) -> Reply | None:
         """Invalidates now, or else later. `reply` is None if the handler was interrupted.
+
+        If it can do neither, it returns the reply that takes the place of a successful one.
 
         It waits for half of the seconds that the call has `left`, so that its caller still gets the reply.
         `call` runs a function with the asyncio client.
         """
         if reply is not None and (reply.code or raised_grpc_code(reply.error)) in _STRANGERS:
             self._counts["skipped"].add(1)
-            return
+            return None
         if left <= 0 and not (reply is not None and reply.is_ok):
             self._scheduled[name := object()] = invalidation
             self._host.schedule(name, LATE_COMMIT_SECONDS, partial(self._again, name))
@@ -250,9 +252,13 @@ class Invalidations:
         except TimeoutError:
             circuit.cancelled(began)
         finally:
-            if not is_done:
-                self.defer(invalidation)
+            is_lost = not (is_done or self.defer(invalidation))
             self._counts["done" if is_done else "deferred"].add(1)
+        if is_lost and reply is not None and reply.is_ok:
+            # Not UNAVAILABLE, because the caller must not repeat the change.
+            text = "the call has taken effect, but its cached responses could not be invalidated"
+            return Reply(code=grpc.StatusCode.INTERNAL, details=text, is_aborted=True)
+        return None
 
     async def _again(self, name: object, host: ClientHost[Any]) -> None:
         """Defers only after a failure, because the callers of a pending key share no load."""
@@ -271,10 +277,10 @@ class Invalidations:
             self._host.upkeep.jobs.pop(name, None)
             self.defer(invalidation)
 
-    def defer(self, invalidation: Invalidation) -> None:
-        for key in invalidation.keys:
-            self._pending.add("key", [key], f"{namespace_of(key)}:")
-        self._pending.add("tag", invalidation.tags, _ANY_NAMESPACE)
+    def defer(self, invalidation: Invalidation) -> bool:
+        """Returns whether the queue had room for all of it."""
+        added = [self._pending.add("key", [key], f"{namespace_of(key)}:") for key in invalidation.keys]
+        return self._pending.add("tag", invalidation.tags, _ANY_NAMESPACE) and all(added)
 
 
 async def _remove(invalidation: Invalidation, seconds: float | None, cache: Client[Any]) -> None:

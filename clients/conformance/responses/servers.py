@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import shlex
 import sys
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -30,6 +32,9 @@ BUILDERS: dict[str, Callable[[], list[str]]] = {
     "java": partial(java, "grpc.CatalogServer"),
 }
 """By name, a function that builds the server and returns its command."""
+_USUAL = ",".join(name for name in BUILDERS if name != "java")  # That is for `make java`.
+_CHOSEN = (each.partition("=") for each in os.environ.get("SERVERS", _USUAL).split(","))
+COMMANDS = {name: shlex.split(command) for name, _, command in _CHOSEN}
 
 
 @dataclass

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
-import shlex
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack
 from itertools import permutations
@@ -21,13 +19,10 @@ from cacheservice.contrib.grpc.shapes import mark_of
 from cacheservice.testing import NodeProcess, ProcessCluster
 from clients.conformance.adapter import WAIT_SECONDS, polling
 from clients.conformance.responses import catalog_pb2 as pb
-from clients.conformance.responses.servers import BUILDERS, Origin, Result, Server, started
+from clients.conformance.responses.servers import BUILDERS, COMMANDS, Origin, Result, Server, started
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
-_USUAL = ",".join(name for name in BUILDERS if name != "java")  # That is for `make java`.
-_CHOSEN = (each.partition("=") for each in os.environ.get("SERVERS", _USUAL).split(","))
-COMMANDS = {name: shlex.split(command) for name, _, command in _CHOSEN}
 WAYS = {"return": pb.Ending.WAY_RETURN, "abort": pb.Ending.WAY_ABORT}
 MARK = mark_of(pb.Answer.DESCRIPTOR)
 OLD = pb.Answer(text="old").SerializeToString()

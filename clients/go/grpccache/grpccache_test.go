@@ -293,6 +293,11 @@ func TestTheQueueIsBoundedInBytes(t *testing.T) {
 		kept := len(f.queue.pending)
 		f.queue.mutex.RUnlock()
 		equal(f.T, kept > 3_000 && kept*1_000 < maxQueueBytes, true)
+		for f.queue.add(name{text: strconv.Itoa(kept)}) {
+			kept++
+		}
+		end, _ := f.call(f.Context(), "Update", ending(&pb.Answer{}, nil))
+		equal(f.T, end.err, errLost)
 		equal(f.T, f.Close().Error(), fmt.Sprintf("grpccache: %d keys and tags could not be invalidated", kept))
 		equal(f.T, f.queue.bytes, 0)
 	})

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cacheservice.client.loading.circuit_breaker import FAILURES
-from cacheservice.contrib import shared_client
+from cacheservice.contrib import lifetime, shared_client
 from cacheservice.testing import NodeProcess
 
 
@@ -34,6 +34,12 @@ def _connections() -> Iterator[None]:
     close_adapters()
     # They remember failures, and would not log those of the next module.
     shared_client._clients.clear()
+
+
+@pytest.fixture(autouse=True)
+def _as_a_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Failed deletions are queued. test_lost_deletions.py has the processes in which they are not."""
+    monkeypatch.setattr(lifetime, "_is_declared", True)
 
 
 @pytest.fixture(scope="session")

@@ -10,8 +10,10 @@ import pytest
 
 pytest.importorskip("dogpile.cache")
 
+from dogpile.cache import make_region
 from dogpile.cache.api import NO_VALUE
 
+from cacheservice import SyncClient
 from tests.e2e.commands import run
 from tests.unit.contrib.conftest import NOBODY
 from tests.unit.contrib.dogpile_region import region_at
@@ -133,3 +135,19 @@ print("done")
 def test_a_lock_outlives_a_fork(node: str) -> None:
     done = run(FORKS, node)
     assert (done.stdout, done.returncode) == ("done\n", 0), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("ttl", "expiration_time", "hours"),
+    [(None, None, 21), (0, None, 0), (None, 600_000, 0), (7_300, None, 2)],
+)
+def test_values_get_a_day_unless_a_time_is_set(
+    node: str, ttl: int | None, expiration_time: int | None, hours: int
+) -> None:
+    arguments = {"targets": node, "timeout": 10, "secret": "s", "namespace": "timed", "ttl": ttl}
+    region = make_region().configure("cacheservice", expiration_time, arguments)
+    region.set("a", 1)
+    region.set_multi({"b": 2, "c": 3})
+    assert region.get_multi(["a", "b", "c"]) == [1, 2, 3]
+    with SyncClient(node, timeout=10) as cache:
+        assert {min(21, (cache.lookup(f"timed:{key}").ttl or 0) // 3_600) for key in "abc"} == {hours}

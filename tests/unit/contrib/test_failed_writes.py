@@ -15,6 +15,7 @@ from fastapi import FastAPI
 from cacheservice.contrib import failed_writes, shared_client
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.contrib.fastapi import ResponseCache
+from cacheservice.errors import Unavailable
 from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.commands import run
 from tests.unit.contrib.conftest import NOBODY, close_adapters, open_circuit
@@ -110,7 +111,7 @@ def test_a_removal_does_not_make_up_for_a_later_failure(node: str, monkeypatch: 
     assert failed.covers("raced")
 
 
-def test_beyond_the_bound_the_log_says_what_to_flush(
+def test_beyond_the_bound_a_deletion_raises_and_the_log_says_what_to_flush(
     node: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(failed_writes, "MAX_BYTES", 1_000)
@@ -120,11 +121,23 @@ def test_beyond_the_bound_the_log_says_what_to_flush(
         for _ in range(20):
             cache.delete(0)
         assert not caplog.records
-        cache.delete_many(range(20))
+        with pytest.raises(Unavailable, match="too many"):
+            cache.delete_many(range(20))
     [record] = caplog.records
     assert record.levelname == "ERROR"
     assert "`cacheservice invalidate --prefix django:bound:`" in record.message
     assert len(cache.get_many(range(20))) == 15
+
+
+def test_failed_sets_leave_room_for_deletions(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(failed_writes, "MAX_BYTES", 1_000)
+    cache, other = cache_at(node, "room"), cache_at(node, "room", timeout=9)
+    cache.set("revoked", 1)
+    with open_circuit(cache):
+        cache.set_many(dict.fromkeys(range(20), 1))
+        cache.delete("revoked")
+    cache._shared.failed_writes.close()
+    assert other.get("revoked") is None
 
 
 def test_dogpile_deletes_while_the_process_is_idle(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,8 +180,10 @@ async def test_responses_bypass_the_cache_after_a_failed_invalidation(node: str,
 PROCESS = """
 import os, signal, sys, warnings
 from cacheservice.contrib.django import CacheServiceCache
+from cacheservice.contrib.lifetime import declare_long_lived
 from cacheservice.testing import wait_until
 
+declare_long_lived()
 warnings.simplefilter("ignore", DeprecationWarning)
 cache, other = (CacheServiceCache(sys.argv[1], {{"OPTIONS": {{"timeout": each}}}}) for each in (0.3, 10))
 other.set("a", "old")

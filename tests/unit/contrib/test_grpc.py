@@ -303,7 +303,8 @@ def test_the_queue_of_invalidations_is_bounded_and_counted(
 
     monkeypatch.setattr(failed_writes, "MAX_BYTES", 1_000)
     call, before = serve(lambda *_: pb.Answer(text="done"), cache=NOBODY, timeout=0.01), figures()
-    assert {call("Update", id=str(number)).result().text for number in range(10)} == {"done"}
+    codes = [call("Update", id=str(number)).code() for number in range(10)]
+    assert codes == [grpc.StatusCode.OK] * 2 + [grpc.StatusCode.INTERNAL] * 8
     pending, dropped = (now - then for now, then in zip(figures(), before, strict=True))
     assert (pending, dropped) == (5, 15)
     assert any(record.levelno == logging.ERROR and "too many" in record.message for record in caplog.records)
