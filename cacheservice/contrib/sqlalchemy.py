@@ -58,19 +58,22 @@ class SessionCache:
 
     def __init__(self, cache: Client[Any] | SyncClient[Any]) -> None:
         self._cache = cache
+        self._removals: set[asyncio.Task[None]] = set()
 
     def invalidate(self, session: Any, *keys: str, tags: Iterable[str] = ()) -> None:
         """Removes the keys, and the entries with the tags, when the session's transaction has ended.
 
         It does so after a rollback too, because a commit may have succeeded although its connection broke.
+        Outside a transaction, it also removes them now, and begins one, as a statement would.
         A failure is logged: the transaction has committed, and its caller must not repeat it.
         """
-        own = _session(session)
-        if not own.in_transaction():
-            own.begin()  # As a statement would. It takes no connection yet.
+        own, named = _session(session), (set(checked_keys(keys)), set(checked_texts("tags", tags, "tag")))
+        if not own.in_transaction():  # The change may have been committed already, or may be still to come.
+            own.begin()
+            self._remove(*named, may_await=False)
         outdated_keys, outdated_tags = _transaction(own).outdated.setdefault(self, (set(), set()))
-        outdated_keys.update(checked_keys(keys))
-        outdated_tags.update(checked_texts("tags", tags, "tag"))
+        outdated_keys |= named[0]
+        outdated_tags |= named[1]
 
     def cached(
         self, key: str, *, ignore: Iterable[str] = (), **options: Any
@@ -92,14 +95,17 @@ class SessionCache:
 
         return decorate
 
-    def _remove(self, keys: set[str], tags: set[str]) -> None:
+    def _remove(self, keys: set[str], tags: set[str], *, may_await: bool = True) -> None:
         cache = self._cache
         calls: list[Callable[[], Any]] = [functools.partial(cache.delete_many, keys)] if keys else []
         calls += [
             functools.partial(cache.invalidate_tag, *part) for part in parts([*tags], MAX_INVALIDATED_TAGS)
         ]
-        if isinstance(cache, Client):  # The shield completes them even if the request is cancelled.
-            await_only(asyncio.shield(_call_all(calls)))
+        if isinstance(cache, Client):
+            self._removals.add(task := asyncio.create_task(_call_all(calls)))
+            task.add_done_callback(self._removals.discard)
+            if may_await:  # The shield completes them even if the request is cancelled.
+                await_only(asyncio.shield(task))
             return
         for call in calls:
             with _logging_failure():

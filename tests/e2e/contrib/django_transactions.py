@@ -1,4 +1,4 @@
-"""The tests that test_django_transactions.py runs, with a node's address, PostgreSQL's URL and a folder."""
+"""The tests that test_django_transactions.py runs, with a node's address, a database's URL and a folder."""
 
 # mypy: ignore-errors
 
@@ -13,25 +13,36 @@ from unittest.mock import patch
 from urllib.parse import urlsplit
 
 import django
+import grpc
+import pymysql
 from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.cache import cache, caches
 from django.db import connections, transaction
 from django.test import TestCase
 
+from cacheservice.testing import wait_until
+from cacheservice.v1.explain_pb2 import ExplainRequest
+from cacheservice.v1.explain_pb2_grpc import ExplainServiceStub
+
 NODE, URL, FOLDER = sys.argv[1:4]
 POSTGRES = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "postgres"}
-OPTIONS = {"timeout": 10, "raise_errors": True}
+MYSQL = {"ENGINE": "django.db.backends.mysql", "NAME": "shop", "USER": "root"}
+SERVER = MYSQL if URL.startswith("mysql") else POSTGRES
+pymysql.install_as_MySQLdb()
+OPTIONS = {"timeout": 10, "raise_errors": True, "compress_above": 50}
 OURS = {"BACKEND": "cacheservice.contrib.django.CacheServiceCache", "LOCATION": NODE, "OPTIONS": OPTIONS}
 settings.configure(
     SECRET_KEY="secret",
     DATABASES={
-        "default": {**POSTGRES, "HOST": "127.0.0.1", "PORT": urlsplit(URL).port},
+        "default": {**SERVER, "HOST": "127.0.0.1", "PORT": urlsplit(URL).port},
         "sqlite": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{FOLDER}/db"},
     },
     CACHES={
         "default": {**OURS, "KEY_PREFIX": "transactions"},
         "single": {**OURS, "OPTIONS": {**OPTIONS, "namespace": "single"}},
+        "retained": {**OURS, "OPTIONS": {**OPTIONS, "namespace": "retained"}},
+        "down": {**OURS, "LOCATION": "127.0.0.1:1", "OPTIONS": {"timeout": 0.05}},
         "direct": {**OURS, "KEY_PREFIX": "direct", "OPTIONS": {**OPTIONS, "follow_transactions": False}},
     },
 )
@@ -181,11 +192,24 @@ class Rules(Shop):
             assert list(pool.map(elsewhere, [request] * 4, range(4))) == [3] * 4
         assert self.queries == 1
 
+    def lease_has_expired(self):
+        with grpc.insecure_channel(NODE) as channel:
+            request = ExplainRequest(key="django:transactions:1:tea")
+            return ExplainServiceStub(channel).Explain(request).loads.lease_expired
+
     def test_a_waiting_load_is_stored_if_its_key_is_unchanged(self):
         for meanwhile, expected in (
             (list, 3),
+            (lambda: wait_until(self.lease_has_expired, "the lease to expire"), 3),
             (lambda: cache.delete("tea"), None),
             (cache.clear, None),
+            (
+                lambda: (
+                    wait_until(self.lease_has_expired, "the lease to expire"),
+                    cache.delete_pattern("t*"),
+                ),
+                None,
+            ),
             (lambda: cache.set("tea", 9), 9),
         ):
             cache.delete("tea")
@@ -240,6 +264,27 @@ class Rules(Shop):
             cache.set_many({"a": "x" * 100, "b": "x" * 100})
         assert cache.get_many("ab") == {"a": "x" * 100}
 
+    def test_a_retained_key_is_never_deleted_for_a_put(self):
+        retained = caches["retained"]
+        retained.set("tea", 3)
+        with self.rolled_back():
+            self.update(0)
+            retained.set("tea", 0)
+        assert retained.get("tea") == 3
+        with self.atomic():
+            self.update(4)
+            retained.set("tea", 4)
+            elsewhere(lambda: caches["retained"].set("tea", 9))
+        assert retained.get("tea") == 4
+
+    def test_a_transaction_commits_without_the_cache(self):
+        down = caches["down"]
+        with self.atomic():
+            self.update(4)
+            down.set("milk", 1)
+            assert down.get_or_set("tea", self.query) == 4
+        assert elsewhere(self.query) == 4
+
     def test_sessions_and_an_alias_that_says_so_are_written_at_once(self):
         with self.rolled_back():
             self.update(4)
@@ -250,7 +295,7 @@ class Rules(Shop):
         assert caches["direct"].get("progress") == 1
 
 
-class PostgresTests(Rules, unittest.TestCase):
+class ServerTests(Rules, unittest.TestCase):
     def test_without_autocommit(self):
         transaction.set_autocommit(False)
         self.addCleanup(connections["default"].close)
@@ -259,9 +304,19 @@ class PostgresTests(Rules, unittest.TestCase):
         transaction.commit()
         assert elsewhere(self.price) == 4
 
+    def test_a_write_in_a_function_is_noticed(self):
+        body = "UPDATE prices SET price = 0;"
+        if SERVER is MYSQL:
+            self.sql(f"CREATE FUNCTION give_away() RETURNS int DETERMINISTIC BEGIN {body} RETURN 1; END")
+        else:
+            self.sql(f"CREATE FUNCTION give_away() RETURNS int AS '{body} SELECT 1' LANGUAGE sql")
+        with self.rolled_back():
+            self.sql("SELECT give_away()")
+            assert (self.price(), elsewhere(self.price)) == (0, 3)
+
     def test_an_old_snapshot_is_not_shared(self):
         with self.atomic():
-            self.sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            self.sql(f"SET {'SESSION' * (SERVER is MYSQL)} TRANSACTION ISOLATION LEVEL REPEATABLE READ")
             self.query("milk")
             elsewhere(self.change, 4)
             assert self.price() == 3

@@ -98,6 +98,15 @@ def test_invalidation_follows_the_outermost_commit(shop: Shop, keys: list[str], 
     assert shop.price_elsewhere() == 4
 
 
+def test_an_invalidation_after_the_commit_does_not_wait(shop: Shop) -> None:
+    assert shop.price_elsewhere() == 3
+    with shop.sessions() as session:
+        session.execute(text("UPDATE products SET price = 4"))
+        session.commit()
+        shop.cache.invalidate(session, KEY)
+        assert shop.price_elsewhere() == 4
+
+
 def test_transactions_that_only_read_fill_the_cache(shop: Shop) -> None:
     scoped = scoped_session(shop.sessions)
     for _ in range(3):

@@ -20,6 +20,14 @@ def require_postgres() -> None:
             pytest.skip(str(error))
 
 
+def require_mysql(kind: str) -> None:
+    try:
+        program(kind)
+    except FileNotFoundError as error:
+        if "CI" not in os.environ:
+            pytest.skip(str(error))
+
+
 @pytest.fixture(scope="package")
 def server() -> Iterator[Postgres]:
     require_postgres()
@@ -44,11 +52,7 @@ def database(server: Postgres) -> Iterator[Postgres]:
     scope="module", params=["mysql-9", "mariadb", pytest.param("mysql-8.4", marks=pytest.mark.soak)]
 )
 def mysql_server(request: pytest.FixtureRequest) -> Iterator[Mysql]:
-    try:
-        program(request.param)
-    except FileNotFoundError as error:
-        if "CI" not in os.environ:
-            pytest.skip(str(error))
+    require_mysql(request.param)
     with Mysql(request.param) as started:
         yield started
 
