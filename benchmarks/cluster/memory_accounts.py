@@ -30,7 +30,7 @@ from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice import Client, SyncClient, Tls
 from cacheservice.errors import CacheServiceError
 from cacheservice.server.config import IDLE_CONNECTION_BYTES, MIN_BUFFER_BYTES, TLS_SESSION_BYTES, Settings
-from cacheservice.server.sizing import process_bytes
+from cacheservice.server.process.sizing import process_bytes
 from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.v1 import cache_pb2, cache_pb2_grpc
 

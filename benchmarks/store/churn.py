@@ -31,7 +31,7 @@ from benchmarks.harness.pods import Pod, peak_bytes, production_pod
 from benchmarks.store import churn_node
 from cacheservice import Client
 from cacheservice.server.config import Settings
-from cacheservice.server.sizing import process_bytes
+from cacheservice.server.process.sizing import process_bytes
 from cacheservice.testing import NodeProcess
 from cacheservice.tools.loadgen.zipf import zipf
 

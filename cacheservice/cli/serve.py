@@ -34,9 +34,9 @@ from cacheservice.server.config import (
 )
 from cacheservice.server.process.control_group import container_limit
 from cacheservice.server.process.memory import configure_allocator
+from cacheservice.server.process.sizing import KERNEL_FACTOR, max_memory_for_limit, process_bytes
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.server.running import serve as serve_node
-from cacheservice.server.sizing import KERNEL_FACTOR, max_memory_for_limit, process_bytes
 from cacheservice.util.address import join_address, split_address
 from cacheservice.util.setting_names import ENV_PREFIX, flag_of
 

@@ -12,8 +12,8 @@ from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.server.auth.access import Access
 from cacheservice.server.auth.rules import AccessFile
 from cacheservice.server.config import Settings
+from cacheservice.server.ports.services import FOR_NODES, FOR_OPERATORS, FOR_REGIONS, OPEN_TO_ALL
 from cacheservice.server.regions.settings import with_modes
-from cacheservice.server.services import FOR_NODES, FOR_OPERATORS, FOR_REGIONS, OPEN_TO_ALL
 from cacheservice.store import PartitionedStore, Store
 
 _log = logging.getLogger(__name__)

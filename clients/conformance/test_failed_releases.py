@@ -8,7 +8,7 @@ import pytest
 
 from cacheservice import Client
 from cacheservice.errors import Overloaded
-from cacheservice.server.admission import Admission
+from cacheservice.server.requests.admission import Admission
 from cacheservice.testing import LocalCluster
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, CallError, polling
 

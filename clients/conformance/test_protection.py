@@ -21,8 +21,8 @@ from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.node.loading.origins import NodeOrigin
 from cacheservice.node.operations import Get
 from cacheservice.origin import AT_LIMIT
-from cacheservice.server.admission import Admission
 from cacheservice.server.gateway import Gateway
+from cacheservice.server.requests.admission import Admission
 from cacheservice.testing import LocalCluster, free_port
 from cacheservice.v1.cluster_pb2 import DescribeRequest
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling

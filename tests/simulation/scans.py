@@ -10,8 +10,8 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.node.node import Node
 from cacheservice.node.operations import TransactionResult
 from cacheservice.resp.transaction import build
+from cacheservice.server.listing.scan import ClusterScan
 from cacheservice.server.peers.transport import GrpcTransport
-from cacheservice.server.scan import ClusterScan
 from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.simulation.world import World
 

@@ -11,7 +11,7 @@ from cacheservice.node.cluster.availability import Cause, assess
 from cacheservice.node.namespaces import Guarantee, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Set
 from cacheservice.node.tombstones.tombstones import RangeKind
-from cacheservice.server.status import facts_of
+from cacheservice.server.diagnostics.status import facts_of
 from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.simulation import scenarios
 from tests.simulation.absences import ITEMS, on_site

@@ -14,7 +14,7 @@ import pytest
 from cacheservice.node.cluster.availability import Cause, assess
 from cacheservice.node.operations import Set, SetResult
 from cacheservice.node.tombstones.tombstones import RangeKind
-from cacheservice.server.status import facts_of
+from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.absences import ITEMS, RESTART_SECONDS, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.virtual_time import now

@@ -11,18 +11,12 @@ import pytest
 
 from cacheservice.client.export import ALL_KEYS, Export, Partition, export_request
 from cacheservice.driver.v1.driver_pb2 import ExportRequest, ExportResponse
-from cacheservice.errors import (
-    CacheServiceError,
-    EntriesLost,
-    NotReady,
-    Overloaded,
-    Unavailable,
-)
+from cacheservice.errors import CacheServiceError, EntriesLost, NotReady, Overloaded, Unavailable
 from cacheservice.node.export import exporter
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Delete, Set
 from cacheservice.node.tasks import resolve
-from cacheservice.server.export import ClusterExport
+from cacheservice.server.listing.export import ClusterExport
 from tests.simulation.filled_cluster import KEYS, filled
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World

@@ -16,7 +16,7 @@ from cacheservice.node.replication.replica import Replica
 from cacheservice.node.shard import writing
 from cacheservice.node.tombstones.source_versions import JOIN_MS
 from cacheservice.node.tombstones.tombstones import DOUBT_MS, RangeKind, RangeTombstone
-from cacheservice.server.status import facts_of
+from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.history import TwoLoaders
 from tests.simulation.marks import in_simulation
 from tests.simulation.stories import KINDS, tell

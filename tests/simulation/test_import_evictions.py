@@ -8,7 +8,7 @@ import pytest
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.operations import Delete, Get, GetOutcome, Set
 from cacheservice.server.config import Settings
-from cacheservice.server.explain import Explainer
+from cacheservice.server.diagnostics.explain import Explainer
 from cacheservice.tools.importers.arrivals import Evictions
 from cacheservice.v1 import cache_pb2 as pb
 from tests.simulation.scenarios import call

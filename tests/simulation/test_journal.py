@@ -15,7 +15,7 @@ from cacheservice.node.namespaces import Guarantee, JournalMode, NamespacePolicy
 from cacheservice.node.operations import Increment, IncrementResult, Set, SetResult
 from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.persistence.blocks import RANGE_TOMBSTONES
-from cacheservice.server.status import facts_of
+from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.journaled import COUNTERS, SKEW_MS, Counters
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.model import TIMEOUT_MS, ModelClient, check_agreement

@@ -21,7 +21,7 @@ from cacheservice.node.operations import (
     SetResult,
     TransactionResult,
 )
-from cacheservice.server.status import facts_of
+from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.restarts import play_story
 from tests.simulation.scenarios import call, until
 from tests.simulation.virtual_time import run

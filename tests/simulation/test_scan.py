@@ -12,9 +12,9 @@ from cacheservice.driver.v1.driver_pb2 import ExportRequest, ScanResponse
 from cacheservice.errors import NoOwnerReachable, Overloaded
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.export import exporter
-from cacheservice.server.export import ClusterExport
+from cacheservice.server.listing.export import ClusterExport
+from cacheservice.server.listing.scan import ClusterScan
 from cacheservice.server.peers.transport import GrpcTransport
-from cacheservice.server.scan import ClusterScan
 from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.simulation.filled_cluster import KEYS, filled
 from tests.simulation.scans import scans_of

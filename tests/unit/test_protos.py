@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
 
-from cacheservice.server import services
+from cacheservice.server.ports import services
 from tests.stubs import FILES
 from tests.unit.server.probes import EXTENDED, METHODS
 

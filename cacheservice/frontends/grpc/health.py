@@ -8,8 +8,8 @@ import grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from cacheservice.rpc.server import Context
-from cacheservice.server.notifier import Notifier
-from cacheservice.server.readiness import Health
+from cacheservice.server.diagnostics.readiness import Health
+from cacheservice.server.streams.notifier import Notifier
 
 
 class HealthServicer:

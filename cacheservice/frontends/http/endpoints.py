@@ -11,7 +11,7 @@ from urllib.parse import parse_qs
 from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied
 from cacheservice.frontends.http.prometheus import CONTENT_TYPE, info_of, lines_of
 from cacheservice.frontends.http.server import HttpServer, Response
-from cacheservice.server.readiness import Health
+from cacheservice.server.diagnostics.readiness import Health
 from cacheservice.server.telemetry.series import JOB, POINTS_PER_STEP
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
 

@@ -48,7 +48,7 @@ from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.server import ConnectionBudget, internal_error, no_room
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Caller, Deferred, Gateway, Publisher
-from cacheservice.server.script_cache import ScriptCache
+from cacheservice.server.requests.script_cache import ScriptCache
 from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.util.certificates import names_in

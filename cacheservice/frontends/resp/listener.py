@@ -33,7 +33,7 @@ from cacheservice.rpc.server import MemoryBudget
 from cacheservice.rpc.tls import drop_if_abandoned
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Gateway
-from cacheservice.server.script_cache import ScriptCache
+from cacheservice.server.requests.script_cache import ScriptCache
 from cacheservice.server.telemetry.databases import DatabaseSizes
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.util.address import is_wildcard, join_address, split_address

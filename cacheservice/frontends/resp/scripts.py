@@ -11,7 +11,7 @@ from cacheservice.resp.protocol import OK, Error, Reply
 from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of
 from cacheservice.resp.table import integer
 from cacheservice.server.gateway import resolve
-from cacheservice.server.script_cache import digest_of
+from cacheservice.server.requests.script_cache import digest_of
 
 
 @command("eval", -3, DIFFERENCES)

@@ -16,11 +16,11 @@ from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.rpc.server import Context, time_left_ms
-from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import stats as stats_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Gateway, resolve
+from cacheservice.server.requests.admission import Admission
 from cacheservice.v1 import admin_pb2 as pb
 
 _log = logging.getLogger(__name__)

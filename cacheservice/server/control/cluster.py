@@ -10,12 +10,12 @@ from cacheservice.membership import Member
 from cacheservice.node.namespaces import Guarantee, NamespacePolicy
 from cacheservice.node.node import Node
 from cacheservice.rpc.server import Context
-from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import gossip as gossip_codec
 from cacheservice.server.config import Settings
-from cacheservice.server.loading_clients import LoadingClients
-from cacheservice.server.notifier import Notifier
 from cacheservice.server.peers.gossip import Gossip
+from cacheservice.server.requests.admission import Admission
+from cacheservice.server.requests.loading_clients import LoadingClients
+from cacheservice.server.streams.notifier import Notifier
 from cacheservice.v1 import cluster_pb2 as pb
 
 

@@ -27,11 +27,11 @@ from cacheservice.server.codecs import columns, decode, replication
 from cacheservice.server.codecs import peer as peer_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.control.peer_exchange import Call, IncomingStream, PeerExchange
-from cacheservice.server.export import ClusterExport
 from cacheservice.server.gateway import Gateway
-from cacheservice.server.notifier import Notifier
+from cacheservice.server.listing.export import ClusterExport
+from cacheservice.server.listing.scan import ClusterScan
 from cacheservice.server.peers.gossip import Gossip
-from cacheservice.server.scan import ClusterScan
+from cacheservice.server.streams.notifier import Notifier
 
 _Response = peer_pb2.PeerServiceExchangeResponse
 

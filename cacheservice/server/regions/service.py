@@ -11,13 +11,13 @@ from cacheservice.node.regions.regions import Regions, handle_member
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.peer.v1 import regions_pb2 as pb
 from cacheservice.rpc.server import Context, time_left_ms
-from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs import regions as codec
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import Settings
 from cacheservice.server.regions.links import RegionLinks, flush
 from cacheservice.server.regions.settings import regions_config
+from cacheservice.server.requests.admission import Admission
 
 
 class RegionServicer:

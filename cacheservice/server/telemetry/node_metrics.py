@@ -22,11 +22,11 @@ from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.verification.verifier import Verdict
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.rpc.refused_handshakes import RefusedHandshakes
-from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers, resident_bytes
+from cacheservice.server.requests.admission import Admission
 from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 from cacheservice.server.telemetry.redis_stats import RedisStats

@@ -17,16 +17,16 @@ from cacheservice.node.pubsub.topics import Topics
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.rpc.refused_handshakes import RefusedHandshakes
 from cacheservice.rpc.server import MaybePending, Method
-from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs.decode import key_
 from cacheservice.server.config import Settings
-from cacheservice.server.explain import Explainer
+from cacheservice.server.diagnostics.explain import Explainer
+from cacheservice.server.diagnostics.readiness import Health
+from cacheservice.server.diagnostics.status import NodeStatus
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers
-from cacheservice.server.readiness import Health
-from cacheservice.server.status import NodeStatus
+from cacheservice.server.requests.admission import Admission
 from cacheservice.server.telemetry.cluster_report import ClusterReport
 from cacheservice.server.telemetry.garbage import GarbageCollections
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from cacheservice.driver.v1.driver_pb2 import WatchRequest, WatchResponse
 from cacheservice.errors import CacheServiceError
 from cacheservice.keys import namespace_of
-from cacheservice.server.watch import Watches
+from cacheservice.server.streams.watch import Watches
 
 _log = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from cacheservice.node.node import Node
 from cacheservice.node.shard.events import MAX_SWEPT, PREFIX_BYTES, REFERENCE_BYTES, may_cover
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.server.codecs.watch import MAX_PREFIXES
+from cacheservice.server.streams.watch import Watches
 from cacheservice.server.tracking.feed import ClusterFeed
-from cacheservice.server.watch import Watches
 from cacheservice.store.prefixes import Prefixes
 
 MAX_TABLE_BYTES = 64 << 20

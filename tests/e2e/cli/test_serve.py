@@ -13,15 +13,12 @@ import pytest
 import redis
 from pydantic import ByteSize
 
-from cacheservice.cli.serve import (
-    MemoryTooSmall,
-    resolve_max_memory,
-)
+from cacheservice.cli.serve import MemoryTooSmall, resolve_max_memory
 from cacheservice.cli.settings import unknown_variables
 from cacheservice.resp.lua.worker import MAX_PROCESS_BYTES
 from cacheservice.server.config import MiB, Settings
 from cacheservice.server.process.control_group import container_limit
-from cacheservice.server.sizing import (
+from cacheservice.server.process.sizing import (
     KERNEL_FACTOR,
     connection_reserve,
     max_memory_for_limit,

@@ -11,9 +11,9 @@ import pytest
 
 from cacheservice.server.auth.rules import Rules
 from cacheservice.server.config import MAX_CONNECTIONS, MiB, Settings
+from cacheservice.server.diagnostics.readiness import LIVENESS, READINESS
 from cacheservice.server.process.memory import SLACK_BYTES
-from cacheservice.server.readiness import LIVENESS, READINESS
-from cacheservice.server.sizing import LUA_BYTES, max_memory_for_limit
+from cacheservice.server.process.sizing import LUA_BYTES, max_memory_for_limit
 from cacheservice.util.address import split_address
 from tests.e2e.deploy.rendering import (
     CHART,

@@ -15,7 +15,7 @@ from cacheservice import SyncClient
 from cacheservice.contrib import shared_client
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.errors import CacheServiceError, LockUnavailable, Overloaded, PermissionDenied
-from cacheservice.server.admission import Admission
+from cacheservice.server.requests.admission import Admission
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.util import exits
 

@@ -20,7 +20,7 @@ from cacheservice.contrib import failed_writes, shared_client
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.contrib.fastapi import ResponseCache
 from cacheservice.errors import CacheServiceError, NamespaceFull, Overloaded, PermissionDenied
-from cacheservice.server.admission import Admission
+from cacheservice.server.requests.admission import Admission
 from cacheservice.testing import LocalCluster, wait_until
 from tests.unit.contrib.conftest import close_adapters
 

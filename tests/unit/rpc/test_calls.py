@@ -17,8 +17,8 @@ from cacheservice.rpc.builtin.calls import MAX_REQUESTS, Methods, ServedCall
 from cacheservice.rpc.builtin.tasks import WRITES_PER_TURN
 from cacheservice.rpc.http2.connection import MAX_STREAMS
 from cacheservice.rpc.http2.frames import Setting
-from cacheservice.server.readiness import Health
-from cacheservice.server.services import HEALTH, service_methods
+from cacheservice.server.diagnostics.readiness import Health
+from cacheservice.server.ports.services import HEALTH, service_methods
 from tests.grpcio import from_rpc_error
 from tests.unit.rpc.handlers import add_handlers
 from tests.unit.rpc.methods import (

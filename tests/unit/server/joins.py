@@ -12,7 +12,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
-from cacheservice.server.readiness import READINESS
+from cacheservice.server.diagnostics.readiness import READINESS
 from tests.unit.server.serving import address_of
 
 NOBODY = "127.0.0.1:1"

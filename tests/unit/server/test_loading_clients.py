@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cacheservice.server.loading_clients import LINGER_SECONDS, LoadingClients
+from cacheservice.server.requests.loading_clients import LINGER_SECONDS, LoadingClients
 
 
 @pytest.mark.usefixtures("virtual_time")

@@ -15,7 +15,7 @@ from cacheservice.client import Client
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.server.control.admin import Drained
-from cacheservice.server.readiness import LIVENESS, READINESS, Health, Readiness
+from cacheservice.server.diagnostics.readiness import LIVENESS, READINESS, Health, Readiness
 from cacheservice.testing import free_port
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_MISS, GetRequest
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
@@ -158,7 +158,7 @@ async def test_a_node_is_ready_after_its_time_whatever_is_in_the_way(
 async def test_the_log_has_the_current_reason(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cacheservice.server.readiness._LOG_SECONDS", 0)
+    monkeypatch.setattr("cacheservice.server.diagnostics.readiness._LOG_SECONDS", 0)
     caplog.set_level("INFO")
     reasons = iter(["outdated", "current"])
     await Readiness(Health(), (), [lambda: next(reasons, "")]).until_ready(20)

@@ -15,9 +15,9 @@ import pytest
 
 from cacheservice.node.cluster import availability
 from cacheservice.persistence.files import DataFolder
-from cacheservice.server import status
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
+from cacheservice.server.diagnostics import status
 from cacheservice.testing import LocalCluster, free_port
 from cacheservice.v1 import admin_pb2 as pb
 from cacheservice.v1.admin_pb2_grpc import AdminServiceStub

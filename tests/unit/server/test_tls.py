@@ -18,7 +18,7 @@ from cacheservice.client import Client
 from cacheservice.rpc.http2.calls import CallFailed
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
-from cacheservice.server.readiness import READINESS
+from cacheservice.server.diagnostics.readiness import READINESS
 from cacheservice.testing import free_port
 from cacheservice.testing.local import TEST_SETTINGS
 from cacheservice.util.certificates import Certificates, Tls

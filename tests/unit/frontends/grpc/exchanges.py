@@ -17,7 +17,7 @@ from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.builtin.pipelines import Pipelines
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.timing import QueueDelayEstimator
-from cacheservice.server.admission import Admission
+from cacheservice.server.requests.admission import Admission
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import EXCHANGE
 from tests.stubs import cache_stub

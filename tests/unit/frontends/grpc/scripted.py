@@ -14,11 +14,11 @@ from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.shard.shard import Shard
 from cacheservice.ring import Ring
 from cacheservice.rpc.server import Method
-from cacheservice.server.admission import Admission
 from cacheservice.server.auth.access import Access
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.gateway import Gateway
-from cacheservice.server.services import CACHE, service_methods
+from cacheservice.server.ports.services import CACHE, service_methods
+from cacheservice.server.requests.admission import Admission
 from cacheservice.store import Store
 from tests.unit.node.no_transport import NoTransport
 

@@ -10,23 +10,17 @@ import pytest
 
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub
-from cacheservice.errors import (
-    AnswerTooLarge,
-    EntryTooLarge,
-    InvalidArgument,
-    NotReady,
-    Overloaded,
-)
+from cacheservice.errors import AnswerTooLarge, EntryTooLarge, InvalidArgument, NotReady, Overloaded
 from cacheservice.frontends.grpc.exchange import Exchange
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.deferred import Deferred
 from cacheservice.rpc.builtin.pipelines import MAX_IN_FLIGHT
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.timing import QueueDelayEstimator
-from cacheservice.server.admission import Admission
 from cacheservice.server.app import NodeServer
 from cacheservice.server.codecs.decode import Bounds
 from cacheservice.server.config import Settings
+from cacheservice.server.requests.admission import Admission
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import from_status

@@ -16,7 +16,7 @@ from cacheservice.errors import NotReady, Overloaded
 from cacheservice.node.operations import GetOutcome, GetResult, Operation, Result
 from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.rpc.server import OVERLOAD_RETRY_MS
-from cacheservice.server.admission import Admission
+from cacheservice.server.requests.admission import Admission
 from cacheservice.server.telemetry.tracing import Tracing
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub

@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cacheservice.server.app import NodeServer
-from cacheservice.server.services import CACHE
+from cacheservice.server.ports.services import CACHE
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import CLUSTER_HEADER
 from tests.unit.server.internals import timed_calls

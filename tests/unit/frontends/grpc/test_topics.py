@@ -12,8 +12,8 @@ import pytest
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Overloaded, TooFewMembers
 from cacheservice.node.pubsub import subscriptions
 from cacheservice.node.pubsub import topics as node_topics
-from cacheservice.server import pubsub as service
 from cacheservice.server.app import NodeServer
+from cacheservice.server.streams import pubsub as service
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.v1.topics_pb2_grpc import TopicServiceStub
 from tests.grpcio import from_rpc_error

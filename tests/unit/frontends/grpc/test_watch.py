@@ -15,7 +15,7 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, Overloaded
 from cacheservice.node.shard import events as events_module
 from cacheservice.ring import Ring, RingMember
-from cacheservice.server.watch import HEARTBEAT_MS
+from cacheservice.server.streams.watch import HEARTBEAT_MS
 from cacheservice.testing import LocalCluster
 from cacheservice.util.remote_clock import RemoteClock
 from cacheservice.v1 import admin_pb2, cluster_pb2
@@ -308,7 +308,7 @@ async def test_a_peer_whose_first_message_is_slow_is_watched_anew(
     await nodes.start("n1", "n2")
     delays_ms = iter([3_600_000])
     monkeypatch.setattr(
-        "cacheservice.server.watch.RemoteClock", lambda at: RemoteClock(at - next(delays_ms, 0))
+        "cacheservice.server.streams.watch.RemoteClock", lambda at: RemoteClock(at - next(delays_ms, 0))
     )
     watch = nodes.watch("n1", this_node_only=False)
     heard = await watch.until(lambda each: each.node == "n2" and each.HasField("heartbeat"))

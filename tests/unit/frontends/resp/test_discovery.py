@@ -17,7 +17,7 @@ from cacheservice.frontends.resp.discovery.directory import MAX_NODES, Directory
 from cacheservice.membership import Member, Phase, State
 from cacheservice.server.codecs.gossip import member_from_proto, member_to_proto
 from cacheservice.server.config import Settings
-from cacheservice.server.listening import front_end_addresses
+from cacheservice.server.ports.listening import front_end_addresses
 from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
 from tests.unit.server.internals import redis_listener_of
 

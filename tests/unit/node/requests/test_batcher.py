@@ -25,7 +25,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.requests.batcher import MAX_BYTES, MAX_CALLS, MAX_VALUE_BYTES
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.tasks import resolve
-from cacheservice.server.admission import Admission
+from cacheservice.server.requests.admission import Admission
 from cacheservice.telemetry.latency import CALL_WAITS, OWNERS, REPLICAS, CallWaits
 from tests.unit.node.nodes import TIMEOUT_MS, Cluster, key_owned_by, keys_owned_by
 

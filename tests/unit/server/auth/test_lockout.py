@@ -141,7 +141,7 @@ async def test_requests_in_flight_are_charged_to_their_caller(
         await responds.wait()
         return cache_pb2.ScanResponse()
 
-    monkeypatch.setattr("cacheservice.server.scan.ClusterScan.page", slow_page)
+    monkeypatch.setattr("cacheservice.server.listing.scan.ClusterScan.page", slow_page)
     request = cache_pb2.ScanRequest(prefix="cart:")
     scans = asyncio.gather(*(shop.Scan(request, timeout=60) for _ in range(5)), return_exceptions=True)
     await until(lambda: node._admission.count + node._admission.refused == 5)

@@ -15,7 +15,7 @@ import pytest
 from cacheservice.rpc.acceptor import UNSENT_BYTES
 from cacheservice.server import app
 from cacheservice.server.config import IDLE_CONNECTION_BYTES
-from cacheservice.server.services import REGION
+from cacheservice.server.ports.services import REGION
 from cacheservice.testing import LocalCluster
 from cacheservice.util.sockets import RECEIVE_BUFFER_BYTES, limit_receive_buffer
 from cacheservice.v1.cache_pb2 import GetRequest, SetRequest

@@ -12,7 +12,7 @@ import pytest
 from cacheservice.persistence.files import DataFolder
 from cacheservice.server.config import MiB, Settings
 from cacheservice.server.process.control_group import ControlGroup, limiting_group
-from cacheservice.server.sizing import SnapshotRoom, pod_memory
+from cacheservice.server.process.sizing import SnapshotRoom, pod_memory
 
 
 def group_of(folder: Path, version: int, limit: int, **mib: int) -> ControlGroup:
@@ -68,8 +68,8 @@ def test_the_process_may_have_what_others_and_the_reserves_leave(
     used_mib: int,
     others_mib: float,
 ) -> None:
-    monkeypatch.setattr("cacheservice.server.sizing.resident_bytes", lambda: 600 * MiB)
-    monkeypatch.setattr("cacheservice.server.sizing.INTERPRETER", SimpleNamespace(pid=None))
+    monkeypatch.setattr("cacheservice.server.process.sizing.resident_bytes", lambda: 600 * MiB)
+    monkeypatch.setattr("cacheservice.server.process.sizing.INTERPRETER", SimpleNamespace(pid=None))
     group = group_of(tmp_path, 2, group_mib * MiB, anon=used_mib) if group_mib else None
     pod = pod_memory(worker(), group, workers)
     assert min(pod.process_limit(), pod.max_target) == pytest.approx((1_100 - 64 - others_mib) * MiB)
@@ -86,8 +86,8 @@ def test_what_scripts_use_of_their_reserve_does_not_count_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes = {None: 600 * MiB, 7: 86 * MiB}
-    monkeypatch.setattr("cacheservice.server.sizing.resident_bytes", lambda pid=None: sizes[pid])
-    monkeypatch.setattr("cacheservice.server.sizing.INTERPRETER", SimpleNamespace(pid=7))
+    monkeypatch.setattr("cacheservice.server.process.sizing.resident_bytes", lambda pid=None: sizes[pid])
+    monkeypatch.setattr("cacheservice.server.process.sizing.INTERPRETER", SimpleNamespace(pid=7))
     settings = worker(redis_scripts=True, redis_listen="127.0.0.1:0", redis_placement="spread")
     pod = pod_memory(settings, group_of(tmp_path, 2, 1_100 * MiB, anon=686), 1)
     assert pod.process_limit() == (1_100 - 64 - 96) * MiB

@@ -18,11 +18,11 @@ from cacheservice.node.pubsub.listening import BYTES_PER_STEP
 from cacheservice.node.pubsub.topics import Topics
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.glob import Glob
-from cacheservice.server.admission import Admission
 from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import topics as codec
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.transport import GrpcTopicTransport
+from cacheservice.server.requests.admission import Admission
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire.status import to_status
 

@@ -26,7 +26,7 @@ from cacheservice.node.node import Node
 from cacheservice.resp.glob import Glob
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs import export as codec
-from cacheservice.server.export import PAGE_BYTES, from_primary, page_timeout_ms
+from cacheservice.server.listing.export import PAGE_BYTES, from_primary, page_timeout_ms
 from cacheservice.server.peers.transport import GrpcTransport
 from cacheservice.v1.cache_pb2 import ScanRequest
 

@@ -1,0 +1,1 @@
+"""Takes a node into the cluster and out of it."""

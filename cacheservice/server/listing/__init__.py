@@ -1,0 +1,1 @@
+"""Lists the entries of the whole cluster, for scans and exports."""

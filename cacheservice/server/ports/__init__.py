@@ -1,0 +1,1 @@
+"""The gRPC servers of a node, and the services that they offer."""
