@@ -1,6 +1,6 @@
 """Merges the statuses of nodes into that of their cluster, for the commands and the status page.
 
-The reasons and actions are the nodes' own; see node/cluster/availability.py.
+The reasons and actions are the nodes' own; see server/diagnostics/outages.py.
 """
 
 from __future__ import annotations

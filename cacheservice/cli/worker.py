@@ -18,7 +18,7 @@ from cacheservice.cli.serve import WorkerConfig, run_node
 from cacheservice.cli.settings import format_validation_error
 from cacheservice.cli.supervisor import EXIT_NO_RESTART
 from cacheservice.errors import NodeIdTaken
-from cacheservice.persistence.files import UnusableFiles
+from cacheservice.persistence.names import UnusableFiles
 from cacheservice.server.process.memory import configure_allocator
 
 _STDIN, _STDOUT, _STDERR = 0, 1, 2

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from cacheservice.node.batches.rows import SnapshotRow
+from cacheservice.node.changes import Change
 from cacheservice.node.collections.large import Large, Summary, decode_deltas, encode_deltas, follow, large_in
 from cacheservice.node.collections.parts import parts_of
 from cacheservice.node.collections.stored import summary_start
-from cacheservice.node.operations import Change
 from cacheservice.store import version_of
 from cacheservice.store.entry import dead_at
 

@@ -17,10 +17,10 @@ from mypy_extensions import i64
 from cacheservice.clock import Clock
 from cacheservice.keys import namespace_of
 from cacheservice.node.batches.rows import SnapshotRow, UnjoinedRows
+from cacheservice.node.changes import Change
 from cacheservice.node.collections.large import large_in, unjoined_with_deltas
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.operations import Change
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.disk.journal import PendingRecords
 from cacheservice.node.shard.shard import Shard

@@ -35,8 +35,9 @@ from cacheservice.persistence.blocks import (
     range_tombstone_row,
 )
 from cacheservice.persistence.config import PersistenceConfig
-from cacheservice.persistence.files import DataFolder, number_of
+from cacheservice.persistence.files import DataFolder
 from cacheservice.persistence.manifest import modes_of
+from cacheservice.persistence.names import number_of
 from cacheservice.persistence.threads import in_thread
 from cacheservice.store import PartitionedStore, Store
 from cacheservice.util.files import sync_folder

@@ -19,9 +19,10 @@ from cacheservice.clock import Clock
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.shard.disk.journal import Journal, PendingRecords
 from cacheservice.persistence.blocks import SnapshotTime, blocks_of
-from cacheservice.persistence.files import FAILED, DataFolder, VolumeFull, number_of
+from cacheservice.persistence.files import DataFolder, VolumeFull
 from cacheservice.persistence.format import JournalWriter, SnapshotWriter
 from cacheservice.persistence.intent_log import IntentLog
+from cacheservice.persistence.names import FAILED, number_of
 from cacheservice.persistence.threads import run_in
 
 _log = logging.getLogger(__name__)

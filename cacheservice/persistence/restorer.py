@@ -15,7 +15,8 @@ from typing import TypeVar
 
 from cacheservice.clock import Clock
 from cacheservice.membership import Member
-from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Recovered
+from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE
+from cacheservice.node.cluster.messages import Recovered
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node
 from cacheservice.node.shard.shard import Shard
@@ -33,17 +34,11 @@ from cacheservice.persistence.blocks import (
 )
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.disk_clock import DiskClock, Uptime
-from cacheservice.persistence.files import (
-    FAILED,
-    JOURNAL,
-    DataFolder,
-    UnusableFiles,
-    format_list,
-    reason_of,
-    startup_error,
-)
+from cacheservice.persistence.files import DataFolder
 from cacheservice.persistence.format import InvalidFile, JournalReader, SnapshotReader
 from cacheservice.persistence.intent_log import IntentLog, OutdatedEntries
+from cacheservice.persistence.inventory import format_list, reason_of, startup_error
+from cacheservice.persistence.names import FAILED, JOURNAL, UnusableFiles
 from cacheservice.persistence.recovery import (
     BackgroundRestore,
     FinalSnapshot,

@@ -20,7 +20,8 @@ from cacheservice.errors import FailedPrecondition, NotReady, ResourceExhausted
 from cacheservice.membership import Member
 from cacheservice.node.agreement.votes import VoteStorage
 from cacheservice.node.batches.rows import SnapshotRow
-from cacheservice.node.cluster.configuration import Configuration, Vote
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.messages import Vote
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node
 from cacheservice.node.replication.forked_writes import SavedWrites
@@ -46,10 +47,13 @@ from cacheservice.persistence.blocks import (
 )
 from cacheservice.persistence.config import PersistenceConfig
 from cacheservice.persistence.disk_clock import Uptime
-from cacheservice.persistence.files import DataFolder, UnusableFiles, lock_folder, warn_of_other_folders
+from cacheservice.persistence.files import DataFolder
+from cacheservice.persistence.folder_lock import lock_folder
 from cacheservice.persistence.format import SnapshotWriter
+from cacheservice.persistence.inventory import warn_of_other_folders
 from cacheservice.persistence.journal import JournalFlusher, JournalStats
 from cacheservice.persistence.manifest import modes_of
+from cacheservice.persistence.names import UnusableFiles
 from cacheservice.persistence.restorer import Restorer, RestoreStats
 from cacheservice.persistence.threads import in_thread
 from cacheservice.store import Dictionary, Store

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from cacheservice.errors import NodeIdTaken
-from cacheservice.persistence.files import UnusableFiles
+from cacheservice.persistence.names import UnusableFiles
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal

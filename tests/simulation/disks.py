@@ -15,7 +15,8 @@ from cacheservice.clock import Clock
 from cacheservice.membership import Member
 from cacheservice.node.agreement.votes import VoteStorage
 from cacheservice.node.batches.rows import pack_rows, unpack_rows
-from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE, Recovered, Vote
+from cacheservice.node.cluster.configuration import FINAL, INCOMPLETE
+from cacheservice.node.cluster.messages import Recovered, Vote
 from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.node import Node
 from cacheservice.node.replication.forked_writes import SavedWrites
@@ -31,13 +32,7 @@ from cacheservice.persistence.blocks import (
     blocks_of,
 )
 from cacheservice.persistence.disk_clock import DiskClock, FileTime, Reading
-from cacheservice.persistence.recovery import (
-    BackgroundRestore,
-    FinalSnapshot,
-    Recovery,
-    Stage,
-    restore,
-)
+from cacheservice.persistence.recovery import BackgroundRestore, FinalSnapshot, Recovery, Stage, restore
 from cacheservice.persistence.snapshot import AFTER_HANDOFF_SECONDS, ClusterStop, capture, writes_of
 from cacheservice.server.config import Settings
 from cacheservice.store import Dictionary, version_of

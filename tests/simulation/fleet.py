@@ -20,7 +20,8 @@ from unittest.mock import patch
 from cacheservice import ring as rings
 from cacheservice.errors import CacheServiceError
 from cacheservice.membership import messages as gossip
-from cacheservice.node.cluster.configuration import Configuration, Lifeline, Message, Progress, Status
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.messages import Lifeline, Message, Progress, Status
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
 from cacheservice.node.tombstones.tombstones import RangeTombstone

@@ -11,7 +11,8 @@ from typing import TypeVar
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.membership import Member, Membership, MembershipConfig
 from cacheservice.membership import messages as gossip
-from cacheservice.node.cluster.configuration import Configuration, Message, Status, Step, Vote
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.messages import Message, Status, Step, Vote
 from cacheservice.node.cluster.peers import ViewBuilder
 from cacheservice.node.succession.succession import Survey, choose_participants, successor
 from cacheservice.ring import DEFAULT_VIRTUAL_NODES, Ring, RingMember

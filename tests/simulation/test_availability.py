@@ -10,9 +10,10 @@ from functools import partial
 
 import pytest
 
-from cacheservice.node.cluster.availability import Availability, Cause, Debouncer, Served, assess
+from cacheservice.node.cluster.availability import Availability, Cause, Debouncer, Served
 from cacheservice.node.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Increment
+from cacheservice.server.diagnostics.outages import assess
 from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.scenarios import call, heal, isolate, simulate
 from tests.simulation.virtual_time import run

@@ -7,10 +7,11 @@ import pytest
 
 from cacheservice.errors import NoOwnerReachable, NotReady
 from cacheservice.node.cluster.absences import NOEVICTION_WAIT_MS
-from cacheservice.node.cluster.availability import Cause, assess
+from cacheservice.node.cluster.availability import Cause
 from cacheservice.node.namespaces import Guarantee, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Set
 from cacheservice.node.tombstones.tombstones import RangeKind
+from cacheservice.server.diagnostics.outages import assess
 from cacheservice.server.diagnostics.status import facts_of
 from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.simulation import scenarios

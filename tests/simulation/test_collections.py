@@ -10,10 +10,11 @@ import pytest
 
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CollectionTooLarge
+from cacheservice.node.changes import Change
 from cacheservice.node.collections.checks import check
 from cacheservice.node.collections.lists import PackedList
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.operations import Change, CollectionRead, CollectionWritten
+from cacheservice.node.operations import CollectionRead, CollectionWritten
 from cacheservice.server.codecs import collections as codec
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.collection_cluster import simulate

@@ -2,8 +2,9 @@
 
 import pytest
 
-from cacheservice.node.cluster.availability import Cause, assess
+from cacheservice.node.cluster.availability import Cause
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
+from cacheservice.server.diagnostics.outages import assess
 from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.absences import on_site
 from tests.simulation.restarts import snapshot_all, start_all, stop_all

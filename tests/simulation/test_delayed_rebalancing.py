@@ -11,9 +11,10 @@ from unittest.mock import patch
 
 import pytest
 
-from cacheservice.node.cluster.availability import Cause, assess
+from cacheservice.node.cluster.availability import Cause
 from cacheservice.node.operations import Set, SetResult
 from cacheservice.node.tombstones.tombstones import RangeKind
+from cacheservice.server.diagnostics.outages import assess
 from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.absences import ITEMS, RESTART_SECONDS, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation

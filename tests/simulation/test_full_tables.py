@@ -9,13 +9,15 @@ from typing import Any
 
 import pytest
 
-from cacheservice.node.cluster.availability import Cause, assess
+from cacheservice.node.changes import Change
+from cacheservice.node.cluster.availability import Cause
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.operations import Change, Delete, Set, Touch
+from cacheservice.node.operations import Delete, Set, Touch
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.shard import writing
 from cacheservice.node.tombstones.source_versions import JOIN_MS
 from cacheservice.node.tombstones.tombstones import DOUBT_MS, RangeKind, RangeTombstone
+from cacheservice.server.diagnostics.outages import assess
 from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.history import TwoLoaders
 from tests.simulation.marks import in_simulation

@@ -10,11 +10,11 @@ from random import Random
 import pytest
 
 from cacheservice.errors import NotOnDisk, NotReady
-from cacheservice.node.cluster.availability import assess
 from cacheservice.node.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Increment, IncrementResult, Set, SetResult
 from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.persistence.blocks import RANGE_TOMBSTONES
+from cacheservice.server.diagnostics.outages import assess
 from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.journaled import COUNTERS, SKEW_MS, Counters
 from tests.simulation.marks import SEEDS, in_simulation

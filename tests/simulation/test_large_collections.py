@@ -10,10 +10,11 @@ import pytest
 
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.changes import Change, bytes_in
 from cacheservice.node.collections.sorted_sets import PackedSortedSet
 from cacheservice.node.collections.tree import rows_between
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.operations import Change, Set, Touch, TransactionResult, Upload, bytes_in
+from cacheservice.node.operations import Set, Touch, TransactionResult, Upload
 from cacheservice.node.shard import large
 from cacheservice.node.tasks import resolve
 from cacheservice.persistence.blocks import PARTS

@@ -12,18 +12,10 @@ from random import Random
 import pytest
 
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.operations import (
-    GetOutcome,
-)
+from cacheservice.node.operations import GetOutcome
 from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.chaos import QUIET_SECONDS, Chaos
-from tests.simulation.loaders import (
-    HOUR_MS,
-    KEYS,
-    TTL_MS,
-    Caller,
-    Origin,
-)
+from tests.simulation.loaders import HOUR_MS, KEYS, TTL_MS, Caller, Origin
 from tests.simulation.marks import in_simulation
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World

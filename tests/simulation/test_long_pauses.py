@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Progress
+from cacheservice.node.cluster.messages import Progress
 from cacheservice.node.operations import Set, Touch
 from cacheservice.node.replication.given_up_writes import LISTING_MS
 from cacheservice.util.steps import chunks

@@ -11,10 +11,11 @@ from unittest.mock import patch
 
 import pytest
 
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy
 from cacheservice.node.node import Node
-from cacheservice.node.operations import Change, Get, Set
+from cacheservice.node.operations import Get, Set
 from cacheservice.node.shard import merging
 from cacheservice.util.steps import chunks
 from tests.simulation.absences import ENTRIES, ITEMS, NAMESPACES, RESTART_SECONDS, RETAINED, Site, on_site

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Message
+from cacheservice.node.cluster.messages import Message
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.operations import Set, SetResult
 from cacheservice.server.codecs import configuration as codec

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from cacheservice.errors import NamespaceFull, NoOwnerReachable, TooFewReplicas
-from cacheservice.node.cluster.availability import Cause, assess
+from cacheservice.node.cluster.availability import Cause
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
     Delete,
@@ -21,6 +21,7 @@ from cacheservice.node.operations import (
     SetResult,
     TransactionResult,
 )
+from cacheservice.server.diagnostics.outages import assess
 from cacheservice.server.diagnostics.status import facts_of
 from tests.simulation.restarts import play_story
 from tests.simulation.scenarios import call, until

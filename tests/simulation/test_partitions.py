@@ -10,9 +10,10 @@ import pytest
 
 from cacheservice.clock import LOGICAL_BITS
 from cacheservice.errors import NotOnDisk, Unavailable
-from cacheservice.node.cluster.configuration import Message
+from cacheservice.node.changes import Change
+from cacheservice.node.cluster.messages import Message
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.operations import TO_LOAD, Change, Delete, Get, Operation, Set
+from cacheservice.node.operations import TO_LOAD, Delete, Get, Operation, Set
 from cacheservice.node.shard import merging
 from cacheservice.node.tombstones.tombstones import RangeKind
 from cacheservice.store import Entry

@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from cacheservice.errors import NoOwnerReachable
-from cacheservice.node.cluster.configuration import Status
+from cacheservice.node.cluster.messages import Status
 from cacheservice.node.operations import Set
 from cacheservice.node.shard import merging
 from cacheservice.node.succession.delayed_rebalancing import MAX_WAIT_MS

@@ -7,8 +7,9 @@ import asyncio
 import pytest
 
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.changes import bytes_in
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.operations import Operation, Set, Touch, bytes_in
+from cacheservice.node.operations import Operation, Set, Touch
 from cacheservice.node.shard import writing
 from tests.simulation.virtual_time import run
 from tests.simulation.workload import transaction

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Message, Status, Step, Vote
+from cacheservice.node.cluster.messages import Message, Status, Step, Vote
 from cacheservice.node.cluster.transport import PeerUnreachable
 from tests.simulation.journaled import Counters
 from tests.simulation.virtual_time import run

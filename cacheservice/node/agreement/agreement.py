@@ -39,17 +39,8 @@ from cacheservice.node.agreement.ring_changes import Siblings
 from cacheservice.node.agreement.turns import Turns
 from cacheservice.node.agreement.votes import VoteSaver, VoteStorage
 from cacheservice.node.cluster.absences import Absences
-from cacheservice.node.cluster.configuration import (
-    Configuration,
-    Lifeline,
-    Message,
-    Progress,
-    Recovered,
-    Status,
-    Step,
-    Vote,
-    only_term,
-)
+from cacheservice.node.cluster.configuration import Configuration, only_term
+from cacheservice.node.cluster.messages import Lifeline, Message, Progress, Recovered, Status, Step, Vote
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import INFINITE_MS, READ_LEASE_MS

@@ -17,7 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
-from cacheservice.node.cluster.configuration import Configuration, Status, Vote
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.messages import Status, Vote
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.succession.succession import Survey
 from cacheservice.ring import shared_ring

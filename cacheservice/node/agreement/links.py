@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.configuration import Message, Status, Step
+from cacheservice.node.cluster.messages import Message, Status, Step
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import INFINITE_MS, READ_LEASE_MS, STALL_MS

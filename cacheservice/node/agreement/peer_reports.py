@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from cacheservice.node.cluster.configuration import Status
+from cacheservice.node.cluster.messages import Status
 
 _log = logging.getLogger(__name__)
 

@@ -12,7 +12,8 @@ from cacheservice.clock import Clock
 from cacheservice.node.agreement.agreement import PROPOSER_BITS, Agreement
 from cacheservice.node.agreement.joining import knows_cluster, needs_all_seeds
 from cacheservice.node.agreement.ring_changes import is_early
-from cacheservice.node.cluster.configuration import Configuration, Message, Status, Step
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.messages import Message, Status, Step
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS, QUORUM_RETRY_TICKS

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cacheservice.node.cluster.configuration import Configuration, Status
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.messages import Status
 from cacheservice.node.cluster.peers import ClusterView
 
 SIBLING_MS = 1_000

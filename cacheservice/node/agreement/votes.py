@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from cacheservice.node.cluster.configuration import Vote
+from cacheservice.node.cluster.messages import Vote
 from cacheservice.node.tasks import Tasks
 
 SAVE_MS = 1_000

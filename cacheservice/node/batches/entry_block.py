@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import overload
 
-from cacheservice.node.operations import Change
+from cacheservice.node.changes import Change
 from cacheservice.store import Packed
 
 

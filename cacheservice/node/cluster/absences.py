@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from cacheservice.clock import Clock
-from cacheservice.node.cluster.configuration import Configuration, Status
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.messages import Status
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.namespaces import Guarantee

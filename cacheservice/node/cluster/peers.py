@@ -9,7 +9,7 @@ from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
 from cacheservice.membership import Member, Phase, State
-from cacheservice.node.cluster.configuration import Lifeline
+from cacheservice.node.cluster.messages import Lifeline
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.ring import DEFAULT_REPLICATION_FACTOR, Ring, RingMember, shared_member, shared_ring
 

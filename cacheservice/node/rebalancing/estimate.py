@@ -12,7 +12,7 @@ from collections.abc import Collection
 from typing import Protocol
 
 from cacheservice.errors import format_names
-from cacheservice.node.cluster.configuration import Estimate, Status
+from cacheservice.node.cluster.messages import Estimate, Status
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.rebalancing.plan import Round
 

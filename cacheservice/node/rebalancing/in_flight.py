@@ -15,7 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from cacheservice.node.operations import Change
+from cacheservice.node.changes import Change
 
 
 class ValueDelivery:

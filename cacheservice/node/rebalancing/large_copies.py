@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
 
 from cacheservice.errors import format_key
+from cacheservice.node.changes import ABSENCE, Change
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
@@ -20,7 +21,6 @@ from cacheservice.node.collections.large import Delta, Summary, encode_deltas
 from cacheservice.node.collections.parts import CopyProgress
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.namespaces import Guarantee, Namespaces
-from cacheservice.node.operations import ABSENCE, Change
 from cacheservice.node.rebalancing.colder import colder_below
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.refusals import Refusals

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from cacheservice.node.batches.entry_block import EntryBlock
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.ownership import Holders, Ownership
 from cacheservice.node.collections.large import large_in, with_deltas
 from cacheservice.node.collections.parts import parts_of
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.namespaces import Guarantee
-from cacheservice.node.operations import Change
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store, is_compressed

@@ -17,11 +17,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.node.batches.rows import pack_rows, unpack_rows
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.namespaces import Guarantee, Namespaces
-from cacheservice.node.operations import Change
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.succession.noeviction import has_witnesses
 from cacheservice.ring import shared_ring

@@ -15,10 +15,10 @@ import logging
 from collections.abc import Sequence
 
 from cacheservice.errors import CollectionTooLarge, InvalidArgument, ResourceExhausted
+from cacheservice.node.changes import Change
 from cacheservice.node.collections.checks import check_stored
 from cacheservice.node.collections.stored import own_expiry
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import REMOVAL, VALUE, OutboxRecord
 from cacheservice.node.regions.messages import TIMEOUT_MS
 from cacheservice.node.regions.modes import RegionMode, mode_of

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from cacheservice.node.changes import Change
 from cacheservice.node.collections.stored import summary_start
-from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import TAG, VALUE, OutboxRecord
 from cacheservice.node.regions.messages import BATCH_BYTES, BATCH_RECORDS
 from cacheservice.node.regions.outbox.outbox import PENDING, Outbox, Peer, Queue, Slot

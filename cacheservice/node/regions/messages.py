@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.transport import Transport
-from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import OutboxRecord
 
 TIMEOUT_MS = 10_000

@@ -9,11 +9,11 @@ from itertools import islice
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import GAP, REMOVAL, TAG, VALUE, OutboxRecord
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.regions.calls import MEMBER_TIMEOUT_MS, RETRY_SECONDS, Members

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.ownership import Ownership
-from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import OutboxRecord
 
 

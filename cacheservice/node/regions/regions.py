@@ -9,12 +9,12 @@ from dataclasses import replace
 from typing import Any, assert_never
 
 from cacheservice.errors import InvalidArgument, NotReady
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.configuration import FINAL, Configuration
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.node import Node
 from cacheservice.node.observer import ClusterObserver
-from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import GAP, TAG, WARMING, OutboxRecord
 from cacheservice.node.regions.arrival import Arrival, removal
 from cacheservice.node.regions.authority import Authority

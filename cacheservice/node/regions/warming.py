@@ -8,9 +8,9 @@ from contextlib import suppress
 
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
+from cacheservice.node.changes import Change, bytes_in
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.operations import Change, bytes_in
 from cacheservice.node.outbox_records import VALUE, WARMING, OutboxRecord
 from cacheservice.node.regions.batch import may_leave, valid_entry
 from cacheservice.node.regions.calls import RETRY_SECONDS, Link, Members

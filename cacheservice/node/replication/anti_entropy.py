@@ -20,9 +20,9 @@ from math import inf
 
 from cacheservice.clock import Clock
 from cacheservice.node.agreement.agreement import Agreement
+from cacheservice.node.changes import Change, contents_in
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change, contents_in
 from cacheservice.node.rebalancing.plan import add_by_holder, add_by_replica, batches
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, Transfer

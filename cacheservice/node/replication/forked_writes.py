@@ -16,11 +16,12 @@ from typing import Final, NamedTuple
 from cacheservice.clock import Clock
 from cacheservice.errors import NotReady
 from cacheservice.node.batches.rows import SnapshotRow, pack_rows, unpack_rows
+from cacheservice.node.changes import WRITE, Change
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.namespaces import Guarantee, Namespaces
-from cacheservice.node.operations import WRITE, Change, Transaction
+from cacheservice.node.operations import Transaction
 from cacheservice.node.shard.shard import Shard
 
 MAX_FORKED_BYTES = 32 << 20

@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from cacheservice.clock import LOGICAL_BITS, Clock
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster import fingerprints
 from cacheservice.node.cluster.configuration import GivenUp
 from cacheservice.node.cluster.fingerprints import MAX_FINGERPRINTS, fingerprint_of, wildcard_of
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets
-from cacheservice.node.operations import Change
 from cacheservice.node.shard.shard import Shard
 
 LISTING_MS: Final = 600_000

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
+from cacheservice.node.changes import Change
 from cacheservice.node.deferred import MaybeDeferred
-from cacheservice.node.operations import Change
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.tasks import resolve
 from cacheservice.util.scheduler import Scheduler

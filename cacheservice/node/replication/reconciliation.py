@@ -47,6 +47,7 @@ from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import NotReady, ResourceExhausted, format_key
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.batches.entry_block import keys_and_versions
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.configuration import SEPARATELY_FOUNDED
 from cacheservice.node.cluster.ownership import Layout, Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
@@ -54,7 +55,6 @@ from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable, Tran
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.namespaces import Guarantee, Namespaces
-from cacheservice.node.operations import Change
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer

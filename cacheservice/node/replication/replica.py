@@ -9,13 +9,13 @@ from cacheservice.clock import Clock
 from cacheservice.errors import NotOnDisk, NotReady
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.batches.entry_block import EntryBlock, keys_and_versions
+from cacheservice.node.changes import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.deferred import MaybeDeferred
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.observer import CommitObserver
-from cacheservice.node.operations import ABSENCE, CHECK, UNRESOLVED, WRITE, Change, bytes_in, contents_in
 from cacheservice.node.rebalancing.colder import LARGE_BYTES, displace_colder, oldest_in_use
 from cacheservice.node.rebalancing.hints import Hints, hint_budget
 from cacheservice.node.rebalancing.plan import is_next_primary

@@ -14,12 +14,12 @@ from typing import Any, Final
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError, NotOnDisk, NotReady, TooFewReplicas, format_key
 from cacheservice.node.agreement.agreement import Agreement
+from cacheservice.node.changes import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wait_ms, timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.operations import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
 from cacheservice.node.rebalancing.in_flight import InFlight, ValueDelivery
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.missed_keys import MissedKeys

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cacheservice.limits import MAX_BATCH
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.ownership import Holders
-from cacheservice.node.operations import Change
 
 
 class Schedule:

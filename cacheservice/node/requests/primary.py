@@ -33,6 +33,7 @@ from cacheservice.node.batches.response_size import (
     response_limit,
     too_large,
 )
+from cacheservice.node.changes import Change, bytes_in
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
@@ -40,7 +41,6 @@ from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.observer import CommitObserver
 from cacheservice.node.operations import (
     EXCLUSIVE_LOCK,
-    Change,
     CollectionRead,
     CollectionWritten,
     Delete,
@@ -57,7 +57,6 @@ from cacheservice.node.operations import (
     Transaction,
     Write,
     WriteCollection,
-    bytes_in,
     is_pop,
     is_read_modify_write,
     keys_of,

@@ -6,25 +6,15 @@ Both build their entries with `expiry.next_head`, `pack_collection` and `delta`.
 
 from __future__ import annotations
 
-from cacheservice.errors import (
-    InvalidArgument,
-    Overloaded,
-    WrongKind,
-)
+from cacheservice.errors import InvalidArgument, Overloaded, WrongKind
+from cacheservice.node.changes import Change
 from cacheservice.node.collections.edit import Edit, Part, Patch
-from cacheservice.node.collections.encoding import (
-    HASH,
-    count_in,
-    has_expiring_fields,
-    kind_at,
-    wrong_kind,
-)
+from cacheservice.node.collections.encoding import HASH, count_in, has_expiring_fields, kind_at, wrong_kind
 from cacheservice.node.collections.forms import fitted
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.stored import StoredCollection, pack_collection, start_of, unpack_head
 from cacheservice.node.loading.loading import version_in
 from cacheservice.node.operations import (
-    Change,
     CollectionOutcome,
     CollectionRead,
     CollectionWritten,
@@ -34,15 +24,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.shard import expiry, large, room
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard, is_present
-from cacheservice.store import (
-    Entry,
-    Packed,
-    is_absent,
-    is_collection,
-    ttl_of,
-    value_start,
-    version_of,
-)
+from cacheservice.store import Entry, Packed, is_absent, is_collection, ttl_of, value_start, version_of
 from cacheservice.wire.pop_ids import LARGE_RESULT_BYTES, POPPED_ELEMENTS, TOO_MANY_POPS
 
 

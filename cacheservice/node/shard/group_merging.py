@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from cacheservice.errors import ResourceExhausted
+from cacheservice.node.changes import NO_BASE, NOT_APPLIED, UNRESOLVED, Change
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import summary_start
-from cacheservice.node.operations import NO_BASE, NOT_APPLIED, UNRESOLVED, Change
 from cacheservice.node.shard import large, merging, room
 from cacheservice.node.shard.shard import Shard
 

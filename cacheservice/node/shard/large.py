@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from cacheservice.errors import InvalidArgument, NamespaceFull, format_key
+from cacheservice.node.changes import UNRESOLVED, Change
 from cacheservice.node.collections import forms
 from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import (
@@ -27,7 +28,6 @@ from cacheservice.node.collections.large import (
 )
 from cacheservice.node.collections.stored import MAX_IDS_BYTES, start_of, summary_start
 from cacheservice.node.collections.tree import largest_value
-from cacheservice.node.operations import UNRESOLVED, Change
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, value_start, version_of
 

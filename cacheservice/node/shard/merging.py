@@ -6,26 +6,14 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from cacheservice.errors import (
-    CacheServiceError,
-    NamespaceFull,
-    ResourceExhausted,
-    format_key,
-)
+from cacheservice.errors import CacheServiceError, NamespaceFull, ResourceExhausted, format_key
 from cacheservice.node.batches.entry_block import EntryBlock
+from cacheservice.node.changes import ABSENCE, CHECK, NO_BASE, UNRESOLVED, Change
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.collections.large import Large, large_in
 from cacheservice.node.collections.stored import summary_start
 from cacheservice.node.namespaces import Guarantee
-from cacheservice.node.operations import (
-    ABSENCE,
-    CHECK,
-    NO_BASE,
-    UNRESOLVED,
-    Change,
-    Operation,
-    Write,
-)
+from cacheservice.node.operations import Operation, Write
 from cacheservice.node.shard import large
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.observer import Deleter

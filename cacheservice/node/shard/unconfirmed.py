@@ -18,8 +18,8 @@ from typing import Final
 
 from cacheservice.errors import Overloaded
 from cacheservice.limits import MAX_BATCH
+from cacheservice.node.changes import Change
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
-from cacheservice.node.operations import Change
 from cacheservice.node.shard.colocation import Colocation
 
 MAX_UNCONFIRMED_BYTES: Final = 16 << 20

@@ -46,10 +46,10 @@ from cacheservice.node.cluster.configuration import (
     MemberRecord,
     Placement,
     RebalancingDelay,
-    Status,
     count_domains,
     dense_ranks,
 )
+from cacheservice.node.cluster.messages import Status
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.ring import RingMember, shared_ring
 

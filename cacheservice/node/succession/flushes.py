@@ -11,7 +11,8 @@ from collections.abc import Collection, Iterator, Sequence
 
 from cacheservice.clock import LOGICAL_BITS
 from cacheservice.key_filters import prefix_of
-from cacheservice.node.cluster.configuration import Configuration, Flush, Status
+from cacheservice.node.cluster.configuration import Configuration, Flush
+from cacheservice.node.cluster.messages import Status
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budget
 from cacheservice.node.tombstones.tombstones import RANGE_TOMBSTONE_MS, RangeKind
 

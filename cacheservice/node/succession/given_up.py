@@ -26,11 +26,10 @@ from cacheservice.node.cluster.configuration import (
     MAX_GIVEN_UP,
     Configuration,
     GivenUp,
-    Progress,
-    Status,
     Successors,
     count_domains,
 )
+from cacheservice.node.cluster.messages import Progress, Status
 from cacheservice.ring import shared_ring
 
 

@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from cacheservice.node.cluster.configuration import Configuration, Placement, Progress, dense_ranks
+from cacheservice.node.cluster.configuration import Configuration, Placement, dense_ranks
+from cacheservice.node.cluster.messages import Progress
 from cacheservice.ring import shared_ring
 
 

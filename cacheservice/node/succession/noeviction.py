@@ -42,13 +42,12 @@ from cacheservice.node.cluster.configuration import (
     Loss,
     Noeviction,
     Placement,
-    Progress,
     Standing,
-    Status,
     count_domains,
     dense_ranks,
     placed_by,
 )
+from cacheservice.node.cluster.messages import Progress, Status
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.ring import shared_ring
 

@@ -53,16 +53,15 @@ from cacheservice.node.cluster.configuration import (
     Configuration,
     MemberRecord,
     Placement,
-    Progress,
     RebalancingDelay,
     Standing,
-    Status,
     Successors,
     Voters,
     covering,
     dense_ranks,
     placed_by,
 )
+from cacheservice.node.cluster.messages import Progress, Status
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.succession import noeviction
 from cacheservice.node.succession.delayed_rebalancing import (

@@ -12,17 +12,11 @@ from cacheservice.clock import Clock
 from cacheservice.errors import OutcomeUnknown, Postponed
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.batches.response_size import ROW_BYTES, too_large
+from cacheservice.node.changes import Change
 from cacheservice.node.collections.edit import Edit, composed
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import pack_collection, start_of
-from cacheservice.node.operations import (
-    Change,
-    Run,
-    Success,
-    Transaction,
-    TransactionResult,
-    result_bytes,
-)
+from cacheservice.node.operations import Run, Success, Transaction, TransactionResult, result_bytes
 from cacheservice.node.shard import collections, large, merging, room
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.observer import Deleter

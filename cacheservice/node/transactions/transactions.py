@@ -7,9 +7,10 @@ from functools import partial
 
 from cacheservice.clock import Clock
 from cacheservice.errors import CacheServiceError
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.observer import CommitObserver
-from cacheservice.node.operations import Change, Result, Run, Transaction
+from cacheservice.node.operations import Result, Run, Transaction
 from cacheservice.node.replication.forked_writes import ForkedWrites, contested
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.transactions import execution

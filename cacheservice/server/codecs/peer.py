@@ -14,13 +14,7 @@ from cacheservice.keys import DATABASE_0_TAG
 from cacheservice.node.batches.columns import without_rows
 from cacheservice.node.cluster.transport import BroadcastHeader
 from cacheservice.node.loading.messages import Demand, Loan, Report
-from cacheservice.node.operations import (
-    Operation,
-    Result,
-    Transaction,
-    TransactionResult,
-    Write,
-)
+from cacheservice.node.operations import Operation, Result, Transaction, TransactionResult, Write
 from cacheservice.node.tombstones.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.protocol import Error

@@ -6,7 +6,7 @@ from collections.abc import Sized
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
-from cacheservice.node.operations import Change
+from cacheservice.node.changes import Change
 from cacheservice.node.outbox_records import PREFIX, TAG, WARMING
 from cacheservice.node.regions.messages import Action, Fingerprint, Request, Response, WarmingCursor
 from cacheservice.peer.v1 import peer_pb2

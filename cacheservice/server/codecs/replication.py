@@ -25,10 +25,10 @@ from cacheservice.errors import InvalidArgument, Unavailable
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.node.batches.entry_block import EntryBlock
 from cacheservice.node.batches.rows import read_head, size_at, write_head
+from cacheservice.node.changes import ABSENCE, CHECK, WRITE, Change, GroupMark
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.collections.large import UnjoinedEntry, deltas_start
 from cacheservice.node.collections.stored import MAX_IDS_BYTES, summary_start
-from cacheservice.node.operations import ABSENCE, CHECK, WRITE, Change, GroupMark
 from cacheservice.node.outbox_records import REMOVAL
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.peer.v1 import peer_pb2 as pb

@@ -11,25 +11,22 @@ from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.errors import format_names
 from cacheservice.node.cluster.availability import (
     DEBOUNCE_MS,
-    EVICTED_HOURS,
-    KINDS,
-    NEARLY_FULL,
     Availability,
     Cause,
     Debouncer,
-    Facts,
     Outage,
     Problem,
     Served,
-    assess,
 )
-from cacheservice.node.cluster.configuration import Estimate
+from cacheservice.node.cluster.messages import Estimate
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.node import Node
 from cacheservice.node.rebalancing.estimate import describe
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.server.config import Settings
+from cacheservice.server.diagnostics.facts import EVICTED_HOURS, KINDS, NEARLY_FULL, Facts
+from cacheservice.server.diagnostics.outages import assess
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.status import headline
 from cacheservice.v1 import admin_pb2 as pb

@@ -11,9 +11,10 @@ from cacheservice.node.agreement.joining import (
     missing_pods,
     needs_all_seeds,
 )
-from cacheservice.node.cluster.configuration import Status
+from cacheservice.node.cluster.messages import Status
 from cacheservice.node.node import Node
-from cacheservice.persistence.files import UnusableFiles, format_list, unused_journaled_folders
+from cacheservice.persistence.inventory import format_list, unused_journaled_folders
+from cacheservice.persistence.names import UnusableFiles
 from cacheservice.persistence.threads import in_thread
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip

@@ -13,7 +13,7 @@ from contextvars import Context
 
 from cacheservice.membership import Member
 from cacheservice.node.agreement.agreement import Agreement
-from cacheservice.node.cluster.configuration import Lifeline
+from cacheservice.node.cluster.messages import Lifeline
 from cacheservice.peer.v1.peer_pb2 import LifelineRequest, LifelineResponse
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, Connector
 from cacheservice.server.peers.channels import REDIAL_SECONDS, PeerChannels

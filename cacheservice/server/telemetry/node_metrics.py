@@ -11,7 +11,7 @@ from functools import partial
 from opentelemetry.sdk.metrics.export import Metric
 
 from cacheservice.node.cluster.availability import Availability, Cause, Served
-from cacheservice.node.cluster.configuration import Estimate
+from cacheservice.node.cluster.messages import Estimate
 from cacheservice.node.invalidation.sweeps import NamespaceSize
 from cacheservice.node.memory.budgets import UNRESTRICTED
 from cacheservice.node.misses.removals import MissCause

@@ -14,7 +14,7 @@ from typer.testing import CliRunner, Result
 
 from cacheservice.cli.connecting import AllNodes
 from cacheservice.cli.main import app
-from cacheservice.cli.stats import ClusterReport, page, reports
+from cacheservice.cli.top import ClusterReport, page, reports
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.testing import ProcessCluster

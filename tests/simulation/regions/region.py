@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Any, TypeVar
 
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import PREFIX, REMOVAL, TAG
 from cacheservice.node.regions.messages import PeerStatus, RegionsConfig, Request, Response
 from cacheservice.store.entry import shifted

@@ -9,13 +9,14 @@ from random import Random
 from typing import Any, NamedTuple, Self, TypeVar
 
 from cacheservice.errors import NotReady
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.absences import PATIENCE_MS
-from cacheservice.node.cluster.configuration import Lifeline
+from cacheservice.node.cluster.messages import Lifeline
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Change, Get, GetOutcome, GetResult, Operation, Result, Set, SetResult
+from cacheservice.node.operations import Get, GetOutcome, GetResult, Operation, Result, Set, SetResult
 from cacheservice.node.regions.messages import RegionsConfig, RegionTransport
 from cacheservice.node.regions.regions import Regions
 from cacheservice.node.shard.shard import Shard

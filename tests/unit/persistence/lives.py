@@ -11,9 +11,9 @@ from typing import Any
 
 from cacheservice.clock import Clock, SystemClock, uptime
 from cacheservice.membership import Member
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Change
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 from cacheservice.persistence.snapshot import Snapshots

@@ -8,10 +8,11 @@ from random import Random
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS, ManualClock
+from cacheservice.node.changes import ABSENCE, Change
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import ABSENCE, TO_LOAD, Change, Delete, Get, Set
+from cacheservice.node.operations import TO_LOAD, Delete, Get, Set
 from cacheservice.node.shard import merging, reading, writing
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone

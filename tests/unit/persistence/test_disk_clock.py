@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from cacheservice.clock import ManualClock
-from cacheservice.node.operations import ABSENCE, Change, Get, Set
+from cacheservice.node.changes import ABSENCE, Change
+from cacheservice.node.operations import Get, Set
 from cacheservice.node.shard import merging, reading, writing
 from cacheservice.persistence.blocks import SnapshotTime
 from cacheservice.persistence.disk_clock import DiskClock, FileTime

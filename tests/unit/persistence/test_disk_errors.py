@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import ResourceExhausted
-from cacheservice.persistence.files import UnusableFiles
+from cacheservice.persistence.names import UnusableFiles
 from cacheservice.util import files
 from tests.unit.persistence.lives import KEYS, contents, fill, life
 

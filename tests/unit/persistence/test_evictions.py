@@ -15,7 +15,7 @@ from cacheservice.node.memory.quotas import Quota, Quotas
 from cacheservice.node.operations import Get, Set
 from cacheservice.node.shard import reading, writing
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
-from cacheservice.persistence.files import UnusableFiles
+from cacheservice.persistence.names import UnusableFiles
 from tests.unit.persistence.lives import KEYS, life
 
 

@@ -17,7 +17,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from cacheservice.persistence.files import LOCK, DataFolder, UnusableFiles, lock_folder
+from cacheservice.persistence.files import DataFolder
+from cacheservice.persistence.folder_lock import lock_folder
+from cacheservice.persistence.names import LOCK, UnusableFiles
 from tests.effort import SOAK
 from tests.unit.persistence.folders import BLOCKS, folder_at, write
 

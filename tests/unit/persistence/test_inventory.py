@@ -17,8 +17,8 @@ from zstandard import FRAME_HEADER
 
 from cacheservice.clock import ManualClock
 from cacheservice.persistence.blocks import NO_ROOM, TOO_LARGE
-from cacheservice.persistence.files import UnusableFiles
 from cacheservice.persistence.format import JOURNAL_FIRST_LINE, SnapshotReader
+from cacheservice.persistence.names import UnusableFiles
 from tests.unit.persistence.lives import KEYS, contents, fill, life
 from tests.waiting import until
 

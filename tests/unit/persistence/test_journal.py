@@ -19,7 +19,8 @@ import pytest
 from cacheservice.clock import SystemClock
 from cacheservice.errors import NotOnDisk, ResourceExhausted
 from cacheservice.node.tombstones import tombstones
-from cacheservice.persistence.files import DataFolder, UnusableFiles
+from cacheservice.persistence.files import DataFolder
+from cacheservice.persistence.names import UnusableFiles
 from cacheservice.server.app import NodeServer
 from cacheservice.server.config import Settings
 from cacheservice.testing.local import TEST_SETTINGS

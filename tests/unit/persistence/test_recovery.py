@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.node.batches.rows import pack_rows, unpack_rows
-from cacheservice.node.cluster.configuration import Status
+from cacheservice.node.changes import Change
+from cacheservice.node.cluster.messages import Status
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node, NodeConfig
-from cacheservice.node.operations import Change
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.succession.succession import Survey, successor
@@ -32,11 +32,7 @@ from cacheservice.persistence.blocks import (
     SnapshotBlock,
     SnapshotTime,
 )
-from cacheservice.persistence.recovery import (
-    missing_nodes,
-    regrouped,
-    restore,
-)
+from cacheservice.persistence.recovery import missing_nodes, regrouped, restore
 from cacheservice.persistence.snapshot import capture
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Entry, Store

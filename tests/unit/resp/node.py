@@ -8,8 +8,9 @@ from typing import Any
 import hiredis
 
 from cacheservice.clock import ManualClock
+from cacheservice.node.changes import Change
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.operations import Change, TransactionResult
+from cacheservice.node.operations import TransactionResult
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.transactions.execution import execute
 from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cacheservice import Client
-from cacheservice.node.cluster.configuration import Message
+from cacheservice.node.cluster.messages import Message
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.testing import LocalCluster
 from tests.waiting import until

@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from cacheservice import Client
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.transport import OfferKind
-from cacheservice.node.operations import Change
-from cacheservice.persistence.files import UnusableFiles, unused_journaled_folders
+from cacheservice.persistence.inventory import unused_journaled_folders
+from cacheservice.persistence.names import UnusableFiles
 from cacheservice.server import app
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.seeds import Seeds

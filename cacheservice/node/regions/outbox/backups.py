@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from cacheservice.node.changes import Change
 from cacheservice.node.memory.budgets import text_bytes
-from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import VALUE, OutboxRecord
 from cacheservice.node.regions.outbox.outbox import Outbox
 

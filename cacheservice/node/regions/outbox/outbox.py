@@ -15,8 +15,8 @@ from mypy_extensions import mypyc_attr
 from cacheservice.clock import Clock
 from cacheservice.key_filters import has_filter, prefix_of
 from cacheservice.keys import DATABASE_0_TAG, is_in_database_0
+from cacheservice.node.changes import Change
 from cacheservice.node.memory.budgets import text_bytes
-from cacheservice.node.operations import Change
 from cacheservice.node.outbox_records import GAP, PREFIX, REMOVAL, TAG, VALUE, WARMING, OutboxRecord
 from cacheservice.node.regions.messages import TIMEOUT_MS, PeerStatus, RegionsConfig
 

@@ -13,15 +13,10 @@ from google.rpc import error_details_pb2
 from google.rpc.status_pb2 import Status
 
 from cacheservice.driver.v1 import driver_pb2
-from cacheservice.errors import (
-    AnswerTooLarge,
-    FailedPrecondition,
-    InvalidArgument,
-    ResourceExhausted,
-)
+from cacheservice.errors import AnswerTooLarge, FailedPrecondition, InvalidArgument, ResourceExhausted
 from cacheservice.limits import MAX_BATCH, MAX_KEY_BYTES
 from cacheservice.membership import PROTOCOL
-from cacheservice.node.operations import Change
+from cacheservice.node.changes import Change
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.peer.v1.peer_pb2_grpc import PeerServiceStub

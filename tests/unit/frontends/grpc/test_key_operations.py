@@ -14,14 +14,7 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import InvalidArgument, NotACounter, Overloaded
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.node.cluster.peers import RequestBudget
-from cacheservice.node.operations import (
-    Get,
-    GetOutcome,
-    GetResult,
-    IncrementResult,
-    Operation,
-    Result,
-)
+from cacheservice.node.operations import Get, GetOutcome, GetResult, IncrementResult, Operation, Result
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.v1 import cache_pb2 as pb

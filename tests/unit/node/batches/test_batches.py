@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, ManualClock
 from cacheservice.errors import EntryTooLarge, NoOwnerReachable
 from cacheservice.node.batches.columns import Reads
+from cacheservice.node.changes import Change
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
-    Change,
     Delete,
     DeleteResult,
     Get,

@@ -6,7 +6,8 @@ from collections import Counter
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Configuration, Flush, Progress, Status
+from cacheservice.node.cluster.configuration import Configuration, Flush
+from cacheservice.node.cluster.messages import Progress, Status
 from cacheservice.node.invalidation import flusher
 from cacheservice.node.invalidation.flusher import SLOT_MS, RemovalSchedule
 from cacheservice.node.memory.budgets import Budgets

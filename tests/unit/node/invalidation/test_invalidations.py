@@ -10,10 +10,11 @@ import pytest
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady, ResourceExhausted
 from cacheservice.key_filters import Field, with_shapes
+from cacheservice.node.changes import Change
 from cacheservice.node.invalidation import coordination
 from cacheservice.node.invalidation import sender as sending
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.operations import Change, Set
+from cacheservice.node.operations import Set
 from cacheservice.node.shard import merging
 from cacheservice.node.tombstones.tombstones import (
     RANGE_TOMBSTONE_BYTES,

@@ -6,9 +6,10 @@ from dataclasses import replace
 import pytest
 
 from cacheservice.key_filters import Field, with_shapes
+from cacheservice.node.changes import Change
 from cacheservice.node.loading.settling import LONG_AGO, MAX_FILTERS, MAX_TERMS, ChangeTimes
 from cacheservice.node.namespaces import NamespacePolicy
-from cacheservice.node.operations import Change, Delete, GetOutcome, Increment, NotStored, Renew, Set, Touch
+from cacheservice.node.operations import Delete, GetOutcome, Increment, NotStored, Renew, Set, Touch
 from cacheservice.node.shard import merging, reading
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.server.config import Settings

@@ -7,22 +7,10 @@ from collections.abc import Callable
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import (
-    RuleBasedStateMachine,
-    precondition,
-    rule,
-    run_state_machine_as_test,
-)
+from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 
-from cacheservice.node.operations import (
-    Change,
-    Delete,
-    GetOutcome,
-    Increment,
-    NotStored,
-    Renew,
-    Set,
-)
+from cacheservice.node.changes import Change
+from cacheservice.node.operations import Delete, GetOutcome, Increment, NotStored, Renew, Set
 from cacheservice.node.shard import merging, writing
 from cacheservice.node.tombstones.tombstones import RANGE_TOMBSTONE_MS, RangeKind, RangeTombstone
 from cacheservice.store import Entry

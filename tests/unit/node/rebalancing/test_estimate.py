@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Estimate
+from cacheservice.node.cluster.messages import Estimate
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Set
 from cacheservice.node.rebalancing.estimate import STUCK_MS, HandoffMeter, describe

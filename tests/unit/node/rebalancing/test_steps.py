@@ -8,9 +8,10 @@ from dataclasses import replace
 import pytest
 
 from cacheservice.errors import NotReady
+from cacheservice.node.changes import ABSENCE, Change
 from cacheservice.node.cluster.configuration import AbsentNode, RebalancingDelay
 from cacheservice.node.node import Node
-from cacheservice.node.operations import ABSENCE, Change, Set
+from cacheservice.node.operations import Set
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, MESSAGE_WEIGHT, batches
 from cacheservice.node.shard import writing
 from cacheservice.store import Entry

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
-from cacheservice.node.operations import Change
+from cacheservice.node.changes import Change
 from cacheservice.node.outbox_records import PREFIX, REMOVAL, TAG, VALUE, OutboxRecord
 from cacheservice.node.regions.messages import TIMEOUT_MS, RegionsConfig
 from cacheservice.node.regions.outbox.backups import Backups

@@ -8,16 +8,10 @@ from typing import Any
 import pytest
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.cluster.configuration import Message, Recovered, Status, Step
+from cacheservice.node.cluster.messages import Message, Recovered, Status, Step
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.operations import (
-    Delete,
-    Increment,
-    RateLimit,
-    Set,
-    Transaction,
-)
+from cacheservice.node.operations import Delete, Increment, RateLimit, Set, Transaction
 from cacheservice.node.outbox_records import GAP, REMOVAL, WARMING, OutboxRecord
 from cacheservice.node.regions import regions as wiring
 from cacheservice.node.regions.messages import Action, Request

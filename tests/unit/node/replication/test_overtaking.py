@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from cacheservice.node.operations import Set, SetResult, bytes_in
+from cacheservice.node.changes import bytes_in
+from cacheservice.node.operations import Set, SetResult
 from cacheservice.node.shard import merging, writing
 from tests.unit.node.nodes import Cluster, keys_owned_by, limit_messages
 

@@ -9,27 +9,13 @@ from unittest.mock import DEFAULT, patch
 import pytest
 
 from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady, OutcomeUnknown, TooFewReplicas
-from cacheservice.node.cluster.configuration import Lifeline
+from cacheservice.node.cluster.messages import Lifeline
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.operations import (
-    Delete,
-    Get,
-    GetResult,
-    Increment,
-    IncrementResult,
-    Set,
-    SetResult,
-)
+from cacheservice.node.operations import Delete, Get, GetResult, Increment, IncrementResult, Set, SetResult
 from cacheservice.node.shard import writing
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
-from tests.unit.node.nodes import (
-    RING,
-    TIMEOUT_MS,
-    Cluster,
-    key_owned_by,
-    outsider,
-)
+from tests.unit.node.nodes import RING, TIMEOUT_MS, Cluster, key_owned_by, outsider
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

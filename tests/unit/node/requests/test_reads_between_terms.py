@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Configuration, Flush, Message, Step
+from cacheservice.node.cluster.configuration import Configuration, Flush
+from cacheservice.node.cluster.messages import Message, Step
 from cacheservice.node.cluster.ownership import MAX_AWAITED_KEYS
 from cacheservice.node.cluster.timeouts import READ_LEASE_MS
 from cacheservice.node.node import Node

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import NotOnDisk, OutcomeUnknown
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.collections.staging import STAGED_MS
 from cacheservice.node.deferred import Deferred, T
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.node import Node, NodeConfig
 from cacheservice.node.operations import (
-    Change,
     Delete,
     DeleteResult,
     Get,

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import LOGICAL_BITS, MAX_AHEAD_MS, MAX_FOLLOWED_MS
 from cacheservice.errors import CounterOverflow, EntryTooLarge, NotACounter
+from cacheservice.node.changes import Change
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
-    Change,
     Delete,
     DeleteOutcome,
     DeleteResult,
@@ -25,11 +25,7 @@ from cacheservice.node.operations import (
     TouchResult,
 )
 from cacheservice.node.shard import merging, reading, writing
-from cacheservice.node.tombstones.tombstones import (
-    TOMBSTONE_MS,
-    RangeKind,
-    RangeTombstone,
-)
+from cacheservice.node.tombstones.tombstones import TOMBSTONE_MS, RangeKind, RangeTombstone
 from cacheservice.node.tombstones.version_table import EXPIRATIONS_PER_STEP, ROW_BYTES
 from cacheservice.store import Entry, Packed, unpack
 from tests.unit.node.shard.plain import Fixture

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cacheservice.node.cluster.configuration import Configuration, Status, Vote
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.messages import Status, Vote
 from cacheservice.node.succession.succession import Survey, successor
 from cacheservice.ring import RingMember
 

@@ -12,17 +12,8 @@ from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.agreement.joining import foreign_nodes
-from cacheservice.node.cluster.configuration import (
-    Configuration,
-    GivenUp,
-    Lifeline,
-    Message,
-    Progress,
-    Status,
-    Step,
-    Successors,
-    Vote,
-)
+from cacheservice.node.cluster.configuration import Configuration, GivenUp, Successors
+from cacheservice.node.cluster.messages import Lifeline, Message, Progress, Status, Step, Vote
 from cacheservice.node.cluster.ownership import Layout
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.succession.quorums import QUORUMS

@@ -21,7 +21,8 @@ from typing import Any, TypeAlias
 import pytest
 
 from cacheservice.node.agreement.agreement import PROPOSER_BITS
-from cacheservice.node.cluster.configuration import Configuration, Progress, Status, Vote
+from cacheservice.node.cluster.configuration import Configuration
+from cacheservice.node.cluster.messages import Progress, Status, Vote
 from cacheservice.node.cluster.ownership import Holders, Layout
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.succession.quorums import QUORUMS

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.errors import InvalidArgument
-from cacheservice.node.operations import Change
+from cacheservice.node.changes import Change
 from cacheservice.node.outbox_records import REMOVAL, TAG, OutboxRecord
 from cacheservice.peer.v1.peer_pb2 import Copies, OutboxRecords, OutboxRecordShape
 from cacheservice.server.codecs import outbox_records, replication

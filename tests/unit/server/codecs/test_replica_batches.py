@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_BATCH
 from cacheservice.node.batches.entry_block import EntryBlock, keys_and_versions
+from cacheservice.node.changes import UNRESOLVED, Change, GroupMark
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.collections.encoding import LIST
 from cacheservice.node.collections.large import Large, with_deltas
 from cacheservice.node.collections.stored import NO_IDS
 from cacheservice.node.collections.tree import encode_row
-from cacheservice.node.operations import UNRESOLVED, Change, GroupMark
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import MAX_VERSION, Bounds

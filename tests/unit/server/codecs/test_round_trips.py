@@ -28,7 +28,7 @@ from cacheservice.errors import FailedPrecondition, InvalidArgument
 from cacheservice.membership import OLDEST_PROTOCOL, Member
 from cacheservice.node import operations as ops
 from cacheservice.node.batches.columns import Reads
-from cacheservice.node.cluster.configuration import Status
+from cacheservice.node.cluster.messages import Status
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.export import exporter
 from cacheservice.node.export.columns import COLUMNS, PageWriter

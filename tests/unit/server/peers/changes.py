@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from cacheservice.node.operations import Change
+from cacheservice.node.changes import Change
 from cacheservice.store import CompressedEntry, Dictionary, Entry, pack
 from tests.unit.client.compressing import value
 

@@ -14,9 +14,10 @@ import grpc
 import pytest
 
 from cacheservice.clock import SystemClock
-from cacheservice.node.cluster.configuration import Message
+from cacheservice.node.changes import Change
+from cacheservice.node.cluster.messages import Message
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import TO_LOAD, Change, Get, Set
+from cacheservice.node.operations import TO_LOAD, Get, Set
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.peer.v1.peer_pb2_grpc import PeerServiceServicer, add_PeerServiceServicer_to_server
 from cacheservice.rpc.deadlines import CLOCK_HEADER, clock_ms

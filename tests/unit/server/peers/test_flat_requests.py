@@ -9,9 +9,9 @@ import pytest
 
 from cacheservice.errors import InvalidArgument, NotACounter, NotReady
 from cacheservice.node.batches.columns import Reads
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import (
-    Change,
     Delete,
     DeleteOutcome,
     DeleteResult,

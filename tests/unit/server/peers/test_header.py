@@ -15,7 +15,7 @@ from cacheservice.clock import SystemClock
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import ClusterIdMismatch, NodeIdMismatch, ProtocolMismatch
 from cacheservice.membership import OLDEST_PROTOCOL, PROTOCOL
-from cacheservice.node.cluster.configuration import Message, Step
+from cacheservice.node.cluster.messages import Message, Step
 from cacheservice.node.cluster.transport import OfferKind, PeerUnreachable
 from cacheservice.node.loading.messages import Demand, Report
 from cacheservice.node.operations import Get

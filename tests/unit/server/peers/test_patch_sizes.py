@@ -6,8 +6,8 @@ from typing import Any
 
 from cacheservice.clock import SystemClock
 from cacheservice.limits import MAX_COMBINED_BYTES
+from cacheservice.node.changes import Change
 from cacheservice.node.collections.edit import Patch
-from cacheservice.node.operations import Change
 from cacheservice.peer.v1.peer_pb2 import PeerServiceExchangeRequest
 from cacheservice.rpc.deadlines import ServerClock
 from cacheservice.server.peers.dispatcher import ReplicateRequest, Route

@@ -10,7 +10,7 @@ import pytest
 
 from cacheservice.errors import ClusterIdMismatch
 from cacheservice.limits import MAX_COMBINED, MAX_COMBINED_BYTES
-from cacheservice.node.operations import Change
+from cacheservice.node.changes import Change
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
 from cacheservice.rpc.http2.headers import UNAVAILABLE, CallStatus

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from cacheservice.clock import ManualClock
 from cacheservice.errors import CacheServiceError, NotReady, Unavailable
+from cacheservice.node.changes import Change
 from cacheservice.node.collections.edit import Patch
-from cacheservice.node.operations import Change
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import replication
 from cacheservice.server.codecs.decode import Bounds
