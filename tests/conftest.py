@@ -124,7 +124,7 @@ def _sources_of_randomness() -> Iterator[None]:
         # Child processes must hash differently from each other, as the nodes of a real cluster do.
         patch.delenv("PYTHONHASHSEED", raising=False)
         if not SOAK:
-            for module in ("app", "pubsub", "telemetry.timing"):
+            for module in ("app", "streams.pubsub", "telemetry.timing"):
                 patch.setattr(f"cacheservice.server.{module}.Random", lambda: random.Random(_SEEDS.random()))
         yield
 

@@ -127,7 +127,7 @@ class Values(Generic[Value]):
 
     def decode(self, key: str, data: bytes, reading: Reading = _ENTRY) -> Value:
         """Decodes a value. Raises UndecodableValue if it was written with another codec or is damaged."""
-        codec = self.codec
+        codec: Any = self.codec
         value: Any
         try:
             value = decompress(data) if data.startswith(_MARKED) else data

@@ -16,7 +16,6 @@ from cacheservice.node.changes import Change
 from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.persistence.inventory import unused_journaled_folders
 from cacheservice.persistence.names import UnusableFiles
-from cacheservice.server import app
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.seeds import Seeds
 from cacheservice.store import Entry, pack
@@ -29,7 +28,7 @@ from tests.waiting import until
 
 @pytest.fixture
 async def stack(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncExitStack]:
-    monkeypatch.setattr(app, "_REFUSED_PAUSE_SECONDS", 0.01)
+    monkeypatch.setattr("cacheservice.server.lifecycle.joining._REFUSED_PAUSE_SECONDS", 0.01)
     async with AsyncExitStack() as stack:
         yield stack
 
@@ -112,7 +111,9 @@ def test_the_initial_nodes_follow_from_the_name_of_a_pod(tmp_path: Path) -> None
 async def test_the_round_that_admits_a_node_checks_the_seeds_itself(
     stack: AsyncExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr(app, "reason_to_wait", lambda *_, **__: asyncio.sleep(0, ""))
+    monkeypatch.setattr(
+        "cacheservice.server.lifecycle.joining.reason_to_wait", lambda *_, **__: asyncio.sleep(0, "")
+    )
     server, _ = await joining(stack, node_id="n-1", data_dir=tmp_path, journal="write", **settings)
     await until(lambda: bool(server._node.ring.members))
     assert not await server._node.proposer.review()

@@ -28,6 +28,7 @@ from cacheservice.errors import FailedPrecondition, InvalidArgument
 from cacheservice.membership import OLDEST_PROTOCOL, Member
 from cacheservice.node import operations as ops
 from cacheservice.node.batches.columns import Reads
+from cacheservice.node.changes import WRITE, Change, GroupMark
 from cacheservice.node.cluster.messages import Status
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.export import exporter
@@ -123,13 +124,13 @@ def new_shard() -> Shard:
     return Shard("n1", Store(1 << 18), ManualClock(NOW), Namespaces(), Random(1))
 
 
-def replicated(change: ops.Change) -> Any:
+def replicated(change: Change) -> Any:
     return replication.from_proto(copies_of([change], NOW), NOW, BOUNDS)[0]
 
 
 def test_a_packed_entry_keeps_its_fields_also_between_nodes() -> None:
     assert not lost(ENTRY, lambda entry: unpack(pack(entry)))
-    assert not lost(ENTRY, lambda entry: replicated(ops.Change.of("k", entry)).entry)
+    assert not lost(ENTRY, lambda entry: replicated(Change.of("k", entry)).entry)
 
 
 def test_a_new_layout_of_entries_has_a_new_number_and_a_new_protocol() -> None:
@@ -205,21 +206,21 @@ def test_a_caller_that_waits_for_a_load_gets_its_fields_even_if_it_is_not_stored
 
 
 def test_a_change_keeps_its_fields_in_a_batch_and_alone() -> None:
-    def alone(change: ops.Change) -> ops.Change | None:
+    def alone(change: Change) -> Change | None:
         request = replication.to_flat([change], NOW)
         return None if request is None else replication.from_block(request.value, NOW, BOUNDS)[0]
 
-    deletion, write = partial(ops.Change, "k", 9, None), partial(ops.Change.of, "k", ENTRY())
+    deletion, write = partial(Change, "k", 9, None), partial(Change.of, "k", ENTRY())
     given = {
         "_packed": pack(ENTRY()),
         "delta": deletion(),
-        "group": ops.GroupMark(9, 5),
+        "group": GroupMark(9, 5),
         "outbox_record": OutboxRecord(VALUE, "k", 1, 2, ("eu",)),
     }
     patch = Patch(5, [(0, 1), (2, 3)], [b"new", b""])
     for trip in (replicated, alone):  # The replicator sends a delta in the place of its change.
         assert lost(deletion, trip, **given, patch=None) == {"delta"}
-        assert lost(write, trip, **given, patch=patch, kind=ops.WRITE, version=9) == {"delta"}
+        assert lost(write, trip, **given, patch=patch, kind=WRITE, version=9) == {"delta"}
 
 
 def test_all_operations_are_listed_that_are_not_forwarded_as_their_requests() -> None:
@@ -360,7 +361,7 @@ def test_messages_between_regions_keep_their_fields() -> None:
     records = [OutboxRecord(VALUE, "k", 1, 5, ("eu",))]
     given = {
         "records": records * 2,
-        "entries": [ops.Change.of("k", ENTRY())],
+        "entries": [Change.of("k", ENTRY())],
         "clocks": {1: 2},
         "cursor": filled(WarmingCursor, count(1), True),
         "fingerprints": {"k": filled(Fingerprint, count(1), True)},

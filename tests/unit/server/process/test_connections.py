@@ -13,7 +13,6 @@ import grpc
 import pytest
 
 from cacheservice.rpc.acceptor import UNSENT_BYTES
-from cacheservice.server import app
 from cacheservice.server.config import IDLE_CONNECTION_BYTES
 from cacheservice.server.ports.services import REGION
 from cacheservice.testing import LocalCluster
@@ -35,7 +34,9 @@ async def test_both_ports_borrow_up_to_a_fifth_and_give_it_back(monkeypatch: pyt
         options = [("grpc.use_local_subchannel_pool", 1)]
         return await stack.enter_async_context(grpc.aio.insecure_channel(f"127.0.0.1:{node.port}", options))
 
-    monkeypatch.setattr(app, "connection_reserve", lambda _: 6 * IDLE_CONNECTION_BYTES)
+    monkeypatch.setattr(
+        "cacheservice.server.lifecycle.memory.connection_reserve", lambda _: 6 * IDLE_CONNECTION_BYTES
+    )
     async with (
         LocalCluster(1, max_memory="1MiB", redis_listen="127.0.0.1:0") as cluster,
         AsyncExitStack() as stack,
