@@ -11,8 +11,8 @@ from cacheservice.server.config import Settings
 from cacheservice.server.diagnostics.explain import Explainer
 from cacheservice.tools.importers.arrivals import Evictions
 from cacheservice.v1 import cache_pb2 as pb
+from tests.simulation.flooded import HOUR_MS, flood, simulate, some_node
 from tests.simulation.scenarios import call
-from tests.simulation.test_eviction import HOUR_MS, flood, simulate, some_node
 
 
 class SimulatedNodes:

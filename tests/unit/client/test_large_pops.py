@@ -19,7 +19,7 @@ from cacheservice.v1 import collections_pb2 as typed
 from cacheservice.wire.pop_ids import LARGE_RESULT_BYTES
 from cacheservice.wire.status import from_status
 from tests.stubs import cache_stub, collection_stub
-from tests.unit.server.internals import node_of
+from tests.unit.server.internals import awaited_bytes
 from tests.unit.server.reports import key_on, ring_at
 from tests.unit.server.serving import address_of, channel_to, started, two_settled
 
@@ -293,10 +293,6 @@ async def test_a_pop_is_refused_after_a_response_that_may_have_broken_its_stream
         assert isinstance(from_status(refused.refused), InvalidArgument)
         assert popped.operations.results[0].collection.list_pop.elements == [b"job"]
         assert [sum(map(len, each.get.values)) for each in (before, after)] == [5 * MEGABYTE] * 2
-
-
-def awaited_bytes(server):
-    return node_of(server).shard.completions._awaited_bytes()
 
 
 @pytest.mark.slow

@@ -23,6 +23,11 @@ def node_of(server: NodeServer) -> Node:
     return server._node
 
 
+def awaited_bytes(server: NodeServer) -> int:
+    """Returns the memory of the results of pops that are not acknowledged."""
+    return server._node.shard.completions._awaited_bytes()
+
+
 def gateway_of(server: NodeServer) -> Gateway:
     return server._gateway
 
