@@ -33,6 +33,7 @@ class TemplatePattern:
         self.identity = layout.literals, digests
         """The same for templates that differ only in the names of their fields. They share entries."""
         self.has_digest = bool(digests)
+        self.start, self.end = layout.literals[0], layout.literals[-1]
         self.size = len("".join(layout.literals).encode(errors="surrogatepass"))
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -63,7 +64,7 @@ class TemplatePattern:
 class KeyTemplates:
     """Templates by the text that they begin with.
 
-    It needs no lock, which a fork or a signal handler could find taken: each change is one `setdefault`, and
+    It needs no lock, which a fork or a signal handler could find taken: each change is a `setdefault`, and
     readers iterate over copies.
     """
 
@@ -72,13 +73,14 @@ class KeyTemplates:
 
     def clear(self) -> None:
         self._by_start: dict[str, dict[object, TemplatePattern]] = {}
-        self._start_sizes: dict[int, None] = {}
+        self._start_sizes: dict[str | None, dict[int, None]] = {None: {}}
+        """The lengths of those texts by their namespace, or under None if they end before its colon."""
         self._bytes = 0
         self._reported: set[object] = set()
 
     def register(self, pattern: TemplatePattern) -> None:
         """From now on, other templates leave this one's keys to it."""
-        start = pattern.layout.literals[0]
+        start = pattern.start
         if pattern.identity in self._by_start.get(start, ()):
             return
         if self._bytes >= MAX_BYTES:
@@ -86,14 +88,16 @@ class KeyTemplates:
             return
         self._bytes += pattern.size + _OVERHEAD_BYTES
         self._by_start.setdefault(start, {}).setdefault(pattern.identity, pattern)
-        self._start_sizes.setdefault(len(start))
+        namespace, colon, _ = start.partition(":")
+        self._start_sizes.setdefault(namespace if colon else None, {}).setdefault(len(start))
 
     def is_taken(self, key: str, pattern: TemplatePattern) -> bool:
         """Whether a key that `pattern` has spelled, and that is not yet shortened, belongs to another."""
-        for size in tuple(self._start_sizes):
+        sizes = self._start_sizes
+        for size in (*sizes.get(key.partition(":")[0], ()), *sizes[None]):
             if others := self._by_start.get(key[:size]):
                 for other in tuple(others.values()):
-                    if other is not pattern and pattern.yields_to(other, key):
+                    if other is not pattern and key.endswith(other.end) and pattern.yields_to(other, key):
                         text = "calls of %s whose arguments spell a key of %s run without the cache"
                         self._warn(other.identity, text, pattern, other)
                         return True

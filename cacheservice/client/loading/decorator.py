@@ -450,6 +450,8 @@ class CallKeys:
         return Call(bounded(key), key, named, arguments, keywords)
 
     def tags(self, call: Call) -> tuple[str, ...]:
+        if not self._tags:
+            return ()
         return tuple([escape_surrogates(tag) for each in self._tags for tag in spell_tag(each, call.named)])
 
     @functools.cached_property
@@ -541,6 +543,8 @@ class _Field:
             return format(Formatter().convert_field(value, self.conversion), self.format)
         if value is None:
             return spell(None)
+        if type(value) is declared and not self.format and declared in (int, str):  # The usual case.
+            return str(value) if declared is int else quote_if_ambiguous(str(value))
         if not self.format and self.name not in named:
             if (text := self._protobuf_text(named, value)) is not None:
                 return text

@@ -21,7 +21,8 @@ def varying(names: Sequence[str], passed_on: Metadata, context: Any) -> Headers 
     in_context = tuple(context.invocation_metadata() or ())
     headers: Headers = []
     for name in names:
-        left, seen = _values_of(name, passed_on), _values_of(name, in_context)
+        left = _values_of(name, passed_on)
+        seen = left if in_context is passed_on else _values_of(name, in_context)
         if left is None or seen is None or not any(left + seen):
             return None
         if not (any(left) and any(seen)) and _was_sent(name, (*passed_on, *in_context)):
