@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import filterfalse
 from typing import Any, Final, TypeVar
-from weakref import WeakValueDictionary
+from weakref import WeakSet
 
 from django.conf import settings
 from django.db import connections
@@ -33,18 +33,13 @@ _SESSIONS: Final = ":django.contrib.sessions.cache"
 """Precedes the id of a session that is only in the cache. The ids have no underscore, unlike "cached_db"."""
 
 
-class _Mark:
-    """Exists while a transaction of its thread has pending changes."""
-
-
-_marks: Final[WeakValueDictionary[int, _Mark]] = WeakValueDictionary()
-"""By thread id. They spare a hit the look at the thread's connections."""
+_marks: Final[dict[int, WeakSet[_Transaction]]] = {}
+"""The transactions with pending changes, by thread id. They spare a hit the look at its connections."""
 
 
 class _Transaction:
     def __init__(self) -> None:
         self.changes: dict[tuple[SharedClient, str], PendingChanges] = {}
-        self.mark: _Mark | None = None
         self.reads = Reads()
 
 
@@ -96,7 +91,11 @@ class _Connection:
 
 
 def _end(transaction: _Transaction) -> None:
-    ended, transaction.changes, transaction.mark = transaction.changes, {}, None
+    ended, transaction.changes = transaction.changes, {}
+    if (marked := _marks.get(threading.get_ident())) is not None:
+        marked.discard(transaction)
+        if not marked:
+            del _marks[threading.get_ident()]
     with ExitStack() as each_despite_errors:
         for changes in ended.values():
             each_despite_errors.callback(changes.apply)
@@ -290,7 +289,7 @@ class Transactions:
 
     def _changes(self, owner: _Connection) -> PendingChanges:
         transaction, name = owner.transaction, (self._shared, self._scope)
-        transaction.mark = _marks.setdefault(threading.get_ident(), _Mark())
+        _marks.setdefault(threading.get_ident(), WeakSet()).add(transaction)
         return transaction.changes.get(name) or transaction.changes.setdefault(name, PendingChanges(*name))
 
     def _pending(self) -> list[PendingChanges]:

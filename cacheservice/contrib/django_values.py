@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import pickle
-from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final, Protocol, cast
 
@@ -68,7 +67,7 @@ class StoredValues:
             return _NO_COUNTER + data if _is_integer(data.lstrip(_NO_COUNTER)) else data
         if self._format is Format.PICKLE and pickles.is_plain(data):
             return data
-        return pickles.sign(next(_secrets()), key, data)
+        return pickles.sign(_secrets()[0], key, data)
 
     def decode(self, key: str, data: bytes | None, default: Any) -> Any:
         """Returns the value, or `default` if there is none, or it cannot be read or trusted."""
@@ -94,7 +93,7 @@ class StoredValues:
         if self._format is Format.DATA:
             return data
         try:
-            return pickles.sign(next(_secrets()), target, pickles.verified(_secrets(), source, data))
+            return pickles.sign(_secrets()[0], target, pickles.verified(_secrets(), source, data))
         except Untrusted:
             return data
 
@@ -122,15 +121,12 @@ def _serializer(option: Any, options: dict[str, Any]) -> Serializer:
     return cast("Serializer", serializer)
 
 
-def _secrets() -> Iterator[str | bytes]:
-    """Yields the secret that signs, and then the others that are accepted."""
+def _secrets() -> tuple[str | bytes, ...]:
+    """Returns the secret that signs, and then the others that are accepted."""
     try:
-        secret = settings.SECRET_KEY
+        return settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS
     except ImproperlyConfigured:
-        yield _secret_of_process()
-    else:
-        yield secret
-        yield from filter(None, settings.SECRET_KEY_FALLBACKS)
+        return (_secret_of_process(),)
 
 
 @cache

@@ -67,11 +67,11 @@ class _Payload(bytes):
 class _Checked(bytes):
     """An unsigned entry. A region splits it with `partition`, and so gets the `_Payload`."""
 
-    payload: _Payload
+    parts: Any
+    """The metadata is text, which spares `json.loads` the detection of its encoding."""
 
     def partition(self, separator: Any, /) -> tuple[bytes, bytes, bytes]:
-        head, bar, rest = super().partition(separator)
-        return head, bar, self.payload if rest == self.payload else rest
+        return self.parts if separator == b"|" else super().partition(separator)
 
 
 def unpickled(data: bytes) -> Any:
@@ -184,15 +184,11 @@ class CacheServiceBackend(BytesBackend):
         if data is None or self._format is Format.DATA:
             return NO_VALUE if data is None else data
         try:
-            if (
-                pickles.is_signed(data)
-                or self._format is not Format.PICKLE
-                or not (head := _METADATA.match(data))
-            ):
+            if self._format is not Format.PICKLE or pickles.is_signed(data) or not _METADATA.match(data):
                 return pickles.verified(self._secrets, key, data)
-            checked = _Checked(data)
-            checked.payload = _Payload(plain := data[head.end() :])
-            checked.payload.value = pickles.load_plain(plain)
+            head, bar, plain = data.partition(b"|")
+            checked, payload = _Checked(data), _Payload(plain)
+            checked.parts, payload.value = (head.decode(), bar, payload), pickles.load_plain(plain)
         except Exception as error:
             raise_if_interrupted(error)
             _log.warning("treating the undecodable value of %s as a miss: %r", format_key(key), error)

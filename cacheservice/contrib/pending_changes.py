@@ -129,8 +129,9 @@ class PendingChanges:
         if watched:
             stored = shared.call(watched, partial(self._store, watched), stored, is_fill=True)
         puts = {key: write for key, write in self.writes.items() if not (write.is_load or key in stored)}
-        if outdated := [key for key, write in puts.items() if write.watch is not None]:
-            shared.delete_many(outdated, scope)
+        outdated = [key for key, write in puts.items() if write.watch is not None]
+        if outdated and shared.call(outdated, lambda cache: cache.delete_many(outdated), None) is None:
+            shared.failed_writes.add("key", outdated, scope, is_deletion=False)  # As after any failed `set`.
         for key, write in puts.items():
             if write.watch is None:
                 shared.set_many({key: write.data}, write.ttl, scope)

@@ -195,7 +195,7 @@ def decode_with(django_cache: Any, data: bytes) -> object:
     """Decodes without a read, so that a signal can only arrive in the serializer."""
     from cacheservice.contrib import django_values, pickles
 
-    return django_cache._values.decode("k", pickles.sign(next(django_values._secrets()), "k", data), None)
+    return django_cache._values.decode("k", pickles.sign(django_values._secrets()[0], "k", data), None)
 
 
 def renewed_loads(cache: Client[Any]) -> dict[Any, None]:

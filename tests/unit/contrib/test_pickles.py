@@ -100,6 +100,19 @@ def test_plain_pickles_are_unchanged_and_any_reader_reads_signed_ones(
     assert pickle.loads(stored(stranger, "format:own").partition(b"|")[2]) == OBJECT
 
 
+def test_a_value_that_was_verified_before_vouches_for_no_other() -> None:
+    signed = pickles.sign("s", "k", b"value")
+    assert pickles.verified(["s"], "k", signed) == pickles.verified(["t", "s"], "k", signed) == b"value"
+    for secret, key, data in (
+        ("t", "k", signed),
+        ("s", "other", signed),
+        ("s", "k", b"V" + signed[1:]),
+        ("s", "k", b"value!" + signed[5:]),
+    ):
+        with pytest.raises(pickles.Untrusted):
+            pickles.verified([secret], key, data)
+
+
 def test_a_plain_pickle_cannot_change_a_class_or_reach_its_attributes() -> None:
     for (module, name), kind in pickles._HARMLESS.items():
         named = f"c{module}\n{name}\n".encode()
