@@ -30,7 +30,7 @@ def track_executor_calls(topology: Topology) -> None:
 class ExecutorCalls:
     """Notes the calls that a `with` block runs in threads, as a `Flight` does for its loader."""
 
-    on_calls_ended: Callable[[Any], None] | None = None
+    on_calls_ended: Callable[[Any], object] | None = None
     """Is called in the thread of the last of them."""
 
     def __init__(self) -> None:

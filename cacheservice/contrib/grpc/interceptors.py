@@ -74,7 +74,7 @@ class AsyncCacheInterceptor(grpc.aio.ServerInterceptor):
             raise TypeError("AsyncCacheInterceptor needs a Client; for threads, use CacheInterceptor")
         self._client, self._host = client, ClientHost(client)
         self._threads = _Threads(blocking_twin(client), modules, policies or {})
-        self._invalidating: set[asyncio.Task[None]] = set()
+        self._invalidating: set[asyncio.Task[Reply | None]] = set()
 
     async def intercept_service(
         self, continuation: Callable[..., Awaitable[Any]], handler_call_details: Any
@@ -117,7 +117,8 @@ class AsyncCacheInterceptor(grpc.aio.ServerInterceptor):
             )
             self._invalidating.add(task)
             task.add_done_callback(self._invalidating.discard)
-        return await _send_async(context, await asyncio.shield(task) or reply)
+        failure = await asyncio.shield(task)
+        return await _send_async(context, failure or reply)
 
 
 class _Threads:

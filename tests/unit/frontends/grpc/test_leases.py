@@ -88,8 +88,9 @@ async def test_one_caller_loads_and_all_waiters_get_the_value(cache: Any) -> Non
     at_once = await leased(cache)
     assert (at_once.outcome, at_once.lease_token) == (pb.GET_OUTCOME_MISS, b"")
     waiting = [asyncio.create_task(leased(cache, wait=WAIT)) for _ in range(50)]
-    stored = await cache.Set(driver_pb2.SetRequest(key=KEY, value=b"v", lease_token=first.lease_token))
-    assert stored.outcome == pb.SET_OUTCOME_STORED
+    # By the leases' clock the load would have taken years, and be due for an early refresh.
+    fill = driver_pb2.SetRequest(key=KEY, value=b"v", lease_token=first.lease_token, load_seconds=0.001)
+    assert (await cache.Set(fill)).outcome == pb.SET_OUTCOME_STORED
     found = await asyncio.gather(*waiting)
     assert {(read.outcome, read.value, read.lease_token) for read in found} == {
         (pb.GET_OUTCOME_HIT, b"v", b"")
