@@ -236,7 +236,7 @@ class Transactions:
         if self._shared.is_retained(self._scope):
             watches, writers = dict.fromkeys(values), writers[:1]
         else:  # With several writers, each commit changes what the right value is.
-            watches = watch(self._shared, values) if len(writers) == 1 else dict.fromkeys(values, Watch())
+            watches = self._watch(values) if len(writers) == 1 else dict.fromkeys(values, Watch())
             self.note_stored(values)
         for writer in writers:
             for key, data in values.items():
@@ -244,6 +244,12 @@ class Transactions:
                     key, Write(data, ttl, watches[key], writer.wrapper.savepoint_state)
                 )
         return True
+
+    def _watch(self, keys: Collection[str]) -> dict[str, Watch]:
+        """Keeps the watches of waiting values: a key has one lease at a time."""
+        earlier = ((key, self.waiting(key)) for key in keys)
+        kept = {key: write.watch for key, write in earlier if write and write.watch and any(write.watch)}
+        return kept | watch(self._shared, [key for key in keys if key not in kept])
 
     def note_stored(self, keys: Collection[str]) -> None:
         for changes in self._pending():

@@ -8,6 +8,7 @@ up, and its token still stores unless the key was written, deleted or invalidate
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -87,7 +88,7 @@ class PendingChanges:
 
     def note_deleted(self, keys: Collection[str]) -> None:
         for key in keys:
-            self._take(key)
+            self._drop(key)
         self._deleted.update(keys)
 
     def note_deleted_matching(self, pattern: KeyPattern, delete: Callable[[], object]) -> None:
@@ -106,12 +107,18 @@ class PendingChanges:
         return write
 
     def _give_up(self, key: str) -> None:
-        write = self._take(key)
+        write = self._drop(key)
         if write.watch is not None and not write.is_load:
             self._deleted.add(key)
-        elif write.watch is not None and write.watch.token:
+
+    def _drop(self, key: str) -> Write:
+        """Also releases the lease, which could keep the key's next write from getting one."""
+        write = self._take(key)
+        if write.watch is not None and write.watch.token:
             release = pb.ReleaseLeaseRequest(key=key, lease_token=write.watch.token)
-            self._shared.call([key], partial(_execute, [release]), None, is_fill=True)
+            with suppress(CacheServiceError):
+                self._shared.call([key], partial(_execute, [release]), None, is_fill=True)
+        return write
 
     def apply(self) -> None:
         """Deletes the keys again, and stores the values. Errors are handled as for any other write."""

@@ -246,6 +246,16 @@ class Rules(Shop):
                     elsewhere(overtake)
                 assert cache.get("tea") is None
 
+    def test_the_last_of_several_writes_is_stored(self):
+        with self.atomic():
+            self.update(4)
+            self.price()
+            for price in range(5):
+                cache.set_many({"tea": price, "milk": price})
+                cache.delete("milk")
+            cache.set("milk", 1)
+        assert cache.get_many(["tea", "milk"]) == {"tea": 4, "milk": 1}
+
     def test_other_methods_see_a_waiting_value(self):
         with self.atomic():
             self.update(4)
