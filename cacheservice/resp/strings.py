@@ -227,7 +227,7 @@ def getrange(db: Database, args: list[bytes]) -> Reply:
     if end < start < 0:
         return b""
     first, last = [max(0, at + len(value)) if at < 0 else min(at, len(value)) for at in (start, end)]
-    return value[first : max(first, last + 1)]  # See findings/mypyc-reversed-slice.sh.
+    return value[first : max(first, last + 1)]  # mypyc 2.4.1 raises if the start is beyond the stop.
 
 
 @command("setrange", 4, writes=FIRST)

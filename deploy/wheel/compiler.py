@@ -19,7 +19,7 @@ from mypyc.build import mypycify
 from setuptools import Distribution, Extension
 from setuptools.command.build_ext import build_ext
 
-# Without site packages, the same is compiled everywhere; see findings/pip-isolation-mypy.sh.
+# Even in pip's isolated build, mypy reads installed packages. Without them, the same is compiled everywhere.
 MYPY_FLAGS = ("--config-file=", "--follow-imports=skip", "--ignore-missing-imports", "--no-site-packages")
 C_FLAGS = (
     # Compiled functions call each other directly, or are inlined, instead of going through a table.

@@ -1,8 +1,9 @@
 """Renders OpenTelemetry metrics in Prometheus' text format.
 
 Names follow OpenTelemetry's rules for Prometheus: dots become underscores, and the unit and `_total` are
-appended. OpenTelemetry's own exporter is not used; see findings/otel-prometheus-pairing.sh. Nor is the
-renderer of prometheus-client, which takes milliseconds for a metric with many labels, and cannot pause.
+appended. OpenTelemetry's own exporter is not used, since pip pairs its 0.42b0 with the SDK 1.46.1, and label
+values then get the wrong names. Nor is the renderer of prometheus-client, which takes milliseconds for a
+metric with many labels, and cannot pause.
 """
 
 from __future__ import annotations

@@ -311,7 +311,7 @@ class PackedSortedSet(SortedSetView):
 
     def _read(self, rows: range, scored: bool = True) -> Scored:
         if not rows:
-            return [], []  # Its start may be beyond its stop; see findings/mypyc-reversed-slice.sh.
+            return [], []  # Its start may be beyond its stop, and mypyc 2.4.1 raises for such a slice.
         start, stop, descending = rows.start, rows.stop, rows.step < 0
         if descending:
             start, stop = stop + 1, start + 1

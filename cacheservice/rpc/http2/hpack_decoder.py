@@ -211,7 +211,7 @@ def _huffman(block: bytes, position: i64, end: i64) -> bytes:
         count -= _CODE_BITS[character]
         if count < 0:
             raise _unreadable("a string has invalid padding")
-        bits ^= bits >> count << count  # No mask: see findings/mypyc-shifted-literal.sh.
+        bits ^= bits >> count << count  # No mask: in mypyc 2.4.1, `1 << count` has only 32 bits.
         text.append(character)
 
 

@@ -16,7 +16,7 @@ from cacheservice.server.telemetry.outcome import UntilEnd, outcome, status_of
 from cacheservice.server.telemetry.slow_calls import CallDescription, SlowCalls, first_key
 from cacheservice.telemetry.latency import CALL_WAITS, OWNERS, CallWaits, waits_of_next_call
 
-# Compiled code cannot read a Final tuple of a fixed number of floats; see findings/mypyc-final-floats.sh.
+# Compiled by mypyc 2.4.1, code raises NameError if it reads a Final tuple of a fixed number of floats.
 BOUNDARIES: Final[tuple[float, ...]] = (
     *(0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5),
     *(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0),

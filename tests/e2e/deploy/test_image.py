@@ -51,7 +51,7 @@ def test_each_group_is_locked_by_versions_and_hashes_without_urls(group: str) ->
 
 
 def test_the_sdk_and_its_exporters_can_only_be_of_one_release() -> None:
-    """Others install and run together without a warning; see findings/otel-prometheus-pairing.sh."""
+    """Others install and run together without a warning, but give label values the wrong names."""
     needed = map(Requirement, chain(PROJECT["dependencies"], *EXTRAS.values()))
     parts = ("opentelemetry-sdk", "opentelemetry-exporter")
     [(release,)] = {tuple(each.specifier) for each in needed if each.name.startswith(parts)}

@@ -89,7 +89,7 @@ ANY_OWNERS = [
     "LPOP|RPOP|LLEN list [integer]",
     "LRANGE|LTRIM list integer integer",
     "LINDEX list integer",
-    "LSET list count member",  # Small indexes: see findings/valkey-lset-wraps.sh.
+    "LSET list count member",  # Small indexes: far beyond the end, Valkey 9.1.0 sets the first element.
     "LREM list integer member",
     "LINSERT list BEFORE|AFTER member member",
     "LPOS list member [RANK integer] [COUNT integer] [MAXLEN integer]",

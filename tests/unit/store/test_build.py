@@ -15,4 +15,4 @@ from cacheservice.store import store
 def test_the_assertions_of_pythons_headers_are_left_out() -> None:
     [library] = Path(store.__file__).parents[2].glob("*__mypyc.*.so")
     has_any = b"__assert" in library.read_bytes()
-    assert not has_any, "see findings/setuptools-cflags.sh"
+    assert not has_any, "CFLAGS replaces Python's own compiler flags; use CPPFLAGS"
