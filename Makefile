@@ -45,7 +45,14 @@ demo-grpc: $(VENV)/test ## Cache a small gRPC service by declaring it in its pro
 demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
 	@$(BIN)/python -m benchmarks fresh
 test: lint arch core ## Check style and imports, and test the core and each feature's main path (a minute)
-test-all: lint arch breaking types newest models network slow java compiled alone ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
+# The steps of test-all and of CI, which runs the untimed ones beside the timed ones.
+STEPS_first := test breaking newest
+STEPS_untimed := types $(BUILD)/made models
+STEPS_timed := network slow java
+STEPS_last := compiled alone
+steps-%: FORCE
+	@echo $(STEPS_$*)
+test-all: $(STEPS_first) $(STEPS_untimed) $(STEPS_timed) $(STEPS_last) ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
 
 # The order of sets, and the places of keys in a store, depend on the hashes of strings.
 core unit compiled models slow network alone simulate: export PYTHONHASHSEED ?= $(if $(SOAK),random,0)

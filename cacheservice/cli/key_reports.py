@@ -15,22 +15,11 @@ from cacheservice.cli.connecting import (
     query_all_nodes,
     with_tls_flags,
 )
-from cacheservice.cli.output import (
-    DEFAULT_TARGET,
-    Json,
-    KeysLimit,
-    Target,
-    fail,
-    print_json,
-    run,
-)
+from cacheservice.cli.output import DEFAULT_TARGET, Json, KeysLimit, Target, fail, print_json, run
 from cacheservice.cli.tables import print_table
 from cacheservice.limits import BIG_KEYS_SECONDS
 from cacheservice.v1 import admin_pb2
-from cacheservice.v1.admin_pb2 import (
-    HotKeysRequest,
-    HotKeysResponse,
-)
+from cacheservice.v1.admin_pb2 import HotKeysRequest, HotKeysResponse
 
 _MAX_CURRENT_HOT_KEYS = 1_000
 """Maximum number of hot keys that a node reports by current request rate."""

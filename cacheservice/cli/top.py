@@ -26,14 +26,7 @@ from cacheservice.cli.connecting import (
 )
 from cacheservice.cli.key_reports import merge_big_keys, merge_hot_keys, rates_of
 from cacheservice.cli.keyboard import until_quit
-from cacheservice.cli.output import (
-    DEFAULT_TARGET,
-    Target,
-    duration_option,
-    pluralize,
-    run,
-    split_targets,
-)
+from cacheservice.cli.output import DEFAULT_TARGET, Target, duration_option, pluralize, run, split_targets
 from cacheservice.cli.tables import FoldedTable, build_table, console_for_tables
 from cacheservice.cli.usage import (
     MIB,

@@ -8,10 +8,7 @@ from dataclasses import dataclass
 from heapq import nlargest
 
 from cacheservice.v1 import admin_pb2
-from cacheservice.v1.admin_pb2 import (
-    SlowCall,
-    StatsResponse,
-)
+from cacheservice.v1.admin_pb2 import SlowCall, StatsResponse
 
 _UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))
 

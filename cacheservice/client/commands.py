@@ -62,13 +62,7 @@ from cacheservice.client.values.arguments import (
 )
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.keys import checked_key, checked_keys, valid_keys
-from cacheservice.client.values.results import (
-    Invalidated,
-    Lookup,
-    Outcome,
-    RateLimitResult,
-    SetResult,
-)
+from cacheservice.client.values.results import Invalidated, Lookup, Outcome, RateLimitResult, SetResult
 from cacheservice.client.values.values import Values
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.driver.v1.driver_pb2 import GetRequest

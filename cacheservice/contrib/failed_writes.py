@@ -25,12 +25,7 @@ from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.contrib.key_patterns import MAX_PATTERNS, key_pattern
 from cacheservice.contrib.retention import Retention
-from cacheservice.errors import (
-    CacheServiceError,
-    InvalidArgument,
-    PermissionDenied,
-    format_key,
-)
+from cacheservice.errors import CacheServiceError, InvalidArgument, PermissionDenied, format_key
 from cacheservice.limits import MAX_INVALIDATED_TAGS
 from cacheservice.util import exits, uwsgi
 from cacheservice.util.greenlets import is_patched

@@ -21,10 +21,7 @@ from tests.simulation.history import (
     check_shared_values,
 )
 from tests.simulation.marks import SEEDS, in_simulation
-from tests.simulation.stories import (
-    KINDS,
-    tell,
-)
+from tests.simulation.stories import KINDS, tell
 from tests.simulation.virtual_time import run
 
 

@@ -8,13 +8,7 @@ from typing import Any
 
 from google.rpc.code_pb2 import DEADLINE_EXCEEDED
 
-from cacheservice.rpc.channel import (
-    BlockingChannel,
-    CallFailed,
-    Channel,
-    ConnectFailed,
-    encode_headers,
-)
+from cacheservice.rpc.channel import BlockingChannel, CallFailed, Channel, ConnectFailed, encode_headers
 from cacheservice.rpc.deadlines import DEADLINE_HEADER, ClockEstimate
 from cacheservice.wire.status import from_call
 

@@ -7,13 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from cacheservice.client.batching.batch import (
-    NO_VALUE,
-    LeasedRead,
-    Operation,
-    is_too_large,
-    new_query_id,
-)
+from cacheservice.client.batching.batch import NO_VALUE, LeasedRead, Operation, is_too_large, new_query_id
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions, Completion

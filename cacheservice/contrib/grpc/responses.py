@@ -28,13 +28,7 @@ from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.values.values import Values
 from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.contrib.grpc import metrics
-from cacheservice.contrib.grpc.handlers import (
-    AsyncContext,
-    BlockingContext,
-    HandlerStatus,
-    Reply,
-    time_left,
-)
+from cacheservice.contrib.grpc.handlers import AsyncContext, BlockingContext, HandlerStatus, Reply, time_left
 from cacheservice.contrib.grpc.headers import Metadata
 from cacheservice.contrib.grpc.policies import CachedMethod, InvalidatingMethod, Invalidation
 from cacheservice.contrib.grpc.shapes import ResponseCodec

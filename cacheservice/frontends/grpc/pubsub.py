@@ -5,10 +5,7 @@ from __future__ import annotations
 from cacheservice.frontends.grpc.unary import caller_of
 from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.codecs import topics as codec
-from cacheservice.server.gateway import (
-    Gateway,
-    resolve,
-)
+from cacheservice.server.gateway import Gateway, resolve
 from cacheservice.v1 import topics_pb2 as pb
 
 

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from cacheservice.errors import (
-    InvalidArgument,
-)
+from cacheservice.errors import InvalidArgument
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import (
-    Entry,
-)
+from cacheservice.store import Entry
 
 LOADED_TTL_JITTER: Final = 0.1
 """Values that a cold start has loaded within minutes expire over hours."""

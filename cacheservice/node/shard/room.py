@@ -7,10 +7,7 @@ from typing import Final
 
 from cacheservice.errors import EntryTooLarge, NamespaceFull, Overloaded, format_key
 from cacheservice.node.shard.shard import Shard
-from cacheservice.store import (
-    Packed,
-    contents_bytes,
-)
+from cacheservice.store import Packed, contents_bytes
 from cacheservice.store.bounds import MIN_ENTRY_BYTES, ROOM_BYTES
 
 _SMALL_BYTES: Final = 64 * 1024

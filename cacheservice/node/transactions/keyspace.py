@@ -18,11 +18,7 @@ from cacheservice.errors import (
 )
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE, MAX_TTL_SECONDS
 from cacheservice.node.collections.edit import Edit, Part, composed, edit_to
-from cacheservice.node.collections.encoding import (
-    has_expiring_fields,
-    kind_at,
-    wrong_kind,
-)
+from cacheservice.node.collections.encoding import has_expiring_fields, kind_at, wrong_kind
 from cacheservice.node.collections.forms import fitted, to_packed
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import NO_IDS, StoredCollection, has_rows, start_of, unpack_head

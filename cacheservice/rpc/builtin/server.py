@@ -13,14 +13,7 @@ from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.http2.dispatch import ConnectionLimit
 from cacheservice.rpc.http2.headers import trailers
 from cacheservice.rpc.http2.server import Server
-from cacheservice.rpc.server import (
-    CallCheck,
-    Identity,
-    MemoryBudget,
-    Method,
-    ServerOptions,
-    call_status,
-)
+from cacheservice.rpc.server import CallCheck, Identity, MemoryBudget, Method, ServerOptions, call_status
 
 CONNECT_RETRY_MS = 1_000
 """Time after which a client should retry if the node has too many connections."""

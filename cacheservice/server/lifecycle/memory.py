@@ -9,11 +9,7 @@ from cacheservice.node.node import Node
 from cacheservice.persistence.snapshot import Snapshots
 from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.server.config import Settings
-from cacheservice.server.process.background import (
-    enforce_memory_limit,
-    guard_pod_memory,
-    lend_pod_memory,
-)
+from cacheservice.server.process.background import enforce_memory_limit, guard_pod_memory, lend_pod_memory
 from cacheservice.server.process.control_group import limiting_group
 from cacheservice.server.process.memory import (
     ConnectionLoan,

@@ -8,14 +8,7 @@ from collections.abc import Iterator, Sequence
 from zlib import crc32
 
 from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.tools.traces.request import (
-    Ignored,
-    LogFormat,
-    MalformedRecord,
-    Request,
-    by_lines,
-    lines_of,
-)
+from cacheservice.tools.traces.request import Ignored, LogFormat, MalformedRecord, Request, by_lines, lines_of
 
 _COMMAND = re.compile(r'\d+\.\d{6} \[\d+ [^"]+\] "')
 _REMARK = re.compile(

@@ -9,14 +9,7 @@ from hpack import Encoder
 
 from cacheservice.rpc.http2 import frames
 from cacheservice.rpc.http2.connection import Connection, Stream
-from cacheservice.rpc.http2.frames import (
-    PREFACE,
-    ErrorCode,
-    Flag,
-    FrameKind,
-    ProtocolError,
-    frame,
-)
+from cacheservice.rpc.http2.frames import PREFACE, ErrorCode, Flag, FrameKind, ProtocolError, frame
 from cacheservice.rpc.http2.headers import encode_headers
 from tests.unit.rpc.both_ends import MAX_MESSAGE_BYTES, REQUEST, Heard, joining
 

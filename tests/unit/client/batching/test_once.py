@@ -11,13 +11,7 @@ import pytest
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.driver.v1 import driver_pb2
-from cacheservice.errors import (
-    NoOwnerReachable,
-    NotReady,
-    OutcomeUnknown,
-    Unauthenticated,
-    Unavailable,
-)
+from cacheservice.errors import NoOwnerReachable, NotReady, OutcomeUnknown, Unauthenticated, Unavailable
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.status import to_status
 from tests.unit.client.batching.answers import RESULTS, cut, does, failing

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 from hypothesis import settings
-from hypothesis.stateful import (
-    run_state_machine_as_test,
-)
+from hypothesis.stateful import run_state_machine_as_test
 
 from cacheservice.errors import NotACounter
 from cacheservice.node.collections.hashes import NEVER, PackedHash

@@ -12,9 +12,7 @@ from cacheservice.errors import FailedPrecondition
 from cacheservice.node.collections.sorted_sets import AddRule, PackedSortedSet
 from tests.effort import examples
 from tests.unit.node.collections.edits import made
-from tests.unit.node.collections.sorted_set_machine import (
-    SortedSetMachine,
-)
+from tests.unit.node.collections.sorted_set_machine import SortedSetMachine
 
 
 @pytest.mark.slow

@@ -20,13 +20,7 @@ from cacheservice.node.shard import merging, writing
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
 from cacheservice.store import Packed, unpack
-from tests.unit.node.nodes import (
-    NAMES,
-    RING,
-    TIMEOUT_MS,
-    Cluster,
-    key_owned_by,
-)
+from tests.unit.node.nodes import NAMES, RING, TIMEOUT_MS, Cluster, key_owned_by
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
