@@ -25,7 +25,6 @@ from cacheservice.cli.usage import (
     NamespaceTotal,
     NamespaceTotals,
     callers_of,
-    duration_text,
     format_hit_ratio,
     slow_call_rows,
 )
@@ -35,6 +34,7 @@ from cacheservice.explain.loads import concurrent_loads
 from cacheservice.explain.namespaces import merge_namespaces
 from cacheservice.ring import colocated_in
 from cacheservice.status import ClusterStatus
+from cacheservice.util.units import format_duration
 from cacheservice.v1 import admin_pb2
 from cacheservice.v1.admin_pb2 import StatsRequest, StatsResponse
 from cacheservice.v1.cluster_pb2 import Topology
@@ -140,12 +140,12 @@ def _print_summary(found: Sequence[StatsResponse]) -> None:
     entries = pluralize(sum(each.entries for each in found), "entry", "entries")
     lines = {"hit ratio": f"{reads if hits + misses else 'no reads'} since the nodes started"}
     if saved := sum(usage.saved_seconds for each in found for usage in each.namespaces):
-        lines["database time saved"] = duration_text(saved)
+        lines["database time saved"] = format_duration(saved)
     lines["memory"] = (
         f"{used:,.1f} of {room:,.0f} MiB on {pluralize(len(found), 'node')}, with {entries} including copies"
     )
     if flush := max((each.flush_remaining_seconds for each in found), default=0):
-        lines["gradual flush"] = f"{duration_text(flush)} left"
+        lines["gradual flush"] = f"{format_duration(flush)} left"
     for name, text in lines.items():
         print(f"{name + ':':{max(map(len, lines)) + 1}} {text}")
 
@@ -316,7 +316,7 @@ def _caller_rows(found: Sequence[admin_pb2.StatsResponse]) -> list[tuple[str, ..
 
 def _traffic_cells(total: NamespaceTotal) -> tuple[str, ...]:
     """Formats the table cells for hits, misses, hit ratio and saved load time."""
-    return f"{total.hits:,.0f}", f"{total.misses:,.0f}", total.hit_ratio, duration_text(total.saved_seconds)
+    return f"{total.hits:,.0f}", f"{total.misses:,.0f}", total.hit_ratio, format_duration(total.saved_seconds)
 
 
 def _part_row(node_id: str, part: admin_pb2.StorePart) -> tuple[str, ...]:

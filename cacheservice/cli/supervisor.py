@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import random
 import signal
 from asyncio.subprocess import PIPE, Process
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+
+from cacheservice.util.backoff import Backoff
 
 _log = logging.getLogger(__name__)
 
@@ -69,7 +70,7 @@ class Supervisor:
 
     async def _supervise(self, program: Program) -> bool:
         """Keeps one program running. Returns whether it exited cleanly after `stop`."""
-        max_pause = self._first_pause_seconds
+        pauses = Backoff(self._first_pause_seconds, _LONGEST_PAUSE_SECONDS)
         has_started = False
         while True:
             began_at = asyncio.get_running_loop().time()
@@ -78,13 +79,12 @@ class Supervisor:
             if self._stopped.is_set():
                 return code in (0, -signal.SIGTERM)
             if asyncio.get_running_loop().time() - began_at >= self._stable_seconds:
-                max_pause = self._first_pause_seconds
+                pauses.reset()
             if code == EXIT_NO_RESTART or (code > 0 and not has_started):
                 _log.error("%s ended %s; stopping", program.name, describe_exit(code))
                 self.stop()
                 return False
-            pause = random.uniform(max_pause / 2, max_pause)
-            max_pause = min(2 * max_pause, _LONGEST_PAUSE_SECONDS)
+            pause = pauses.next()
             _log.warning("%s ended %s; restarting it in %.1f s", program.name, describe_exit(code), pause)
             if await self._wait_for_stop(pause):
                 return True

@@ -10,16 +10,9 @@ from heapq import nlargest
 from cacheservice.v1 import admin_pb2
 from cacheservice.v1.admin_pb2 import SlowCall, StatsResponse
 
-_UNITS = (("days", 86_400), ("h", 3_600), ("min", 60))
-
 MIB = 1024 * 1024
 
 SLOW_CALL_COLUMNS = ("slow call", "node", "namespace", "caller", "ms", "seconds ago", "ms spent on")
-
-
-def duration_text(seconds: float) -> str:
-    unit, length = next((each for each in _UNITS if seconds >= 2 * each[1]), ("s", 1))
-    return f"{seconds / length:,.1f} {unit}"
 
 
 @dataclass

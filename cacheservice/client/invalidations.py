@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from cacheservice.client.cluster.channel import Backoff, NodeStubs
+from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.deadlines import DRY_RUN, Metadata
 from cacheservice.client.cluster.nodes import NO_RESPONSE, Nodes
 from cacheservice.errors import (
@@ -32,6 +32,7 @@ from cacheservice.errors import (
 from cacheservice.key_filters import prefix_of, sparing
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.telemetry.otel import sdk
+from cacheservice.util.backoff import Backoff
 from cacheservice.v1.cluster_pb2 import Topology
 from cacheservice.wire.status import from_call
 

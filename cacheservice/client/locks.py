@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 import os
-import random
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -39,6 +38,7 @@ from cacheservice.errors import (
 )
 from cacheservice.rpc.channel import real_time
 from cacheservice.util import exits
+from cacheservice.util.backoff import Backoff
 from cacheservice.util.futures import running_loop
 from cacheservice.v1.cache_pb2 import LOCK_KIND_EXCLUSIVE, LockKind
 
@@ -57,7 +57,7 @@ RELEASE_PAUSE_SECONDS = 0.5
 """Pause before a failed release is repeated."""
 PROCESS_ENDS = "the process ends"
 
-_FIRST_PAUSE_SECONDS = 0.005
+_FIRST_PAUSE_SECONDS = 0.01
 _LONGEST_PAUSE_SECONDS = 0.2
 _MAX_WRITES = 3
 """Attempts in a row at a write whose outcome is unknown."""
@@ -98,7 +98,7 @@ class Claim:
         self._valid_until = -math.inf
         self._responded_at = real_time()
         self._waits_until = real_time() + wait
-        self._pause = _FIRST_PAUSE_SECONDS
+        self._pauses = Backoff(_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS)
 
     def remaining(self) -> float:
         """Returns the seconds for which the lock is certainly held. Once it has run out, it stays lost."""
@@ -127,8 +127,7 @@ class Claim:
             if real_time() >= min(self._waits_until, self._responded_at + MAX_OUTAGE_SECONDS):
                 raise
             return _LONGEST_PAUSE_SECONDS
-        self._pause = min(2 * self._pause, _LONGEST_PAUSE_SECONDS)
-        return max(0, min(random.uniform(self._pause / 2, self._pause), self._waits_until - real_time()))
+        return max(0, min(self._pauses.next(), self._waits_until - real_time()))
 
     async def renew(self, cache: KeyHost) -> None:
         """Tries to extend the lock. Returns no later than the lock runs out."""

@@ -22,6 +22,7 @@ from uuid import UUID, uuid4
 
 from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
 from cacheservice.util.interruptions import raise_if_interrupted
+from cacheservice.util.text import truncate
 
 MAX_SPELLED_BYTES: Final = 1024
 """Maximum size of a shortened key. With another size, a program would not invalidate an older one's keys."""
@@ -216,7 +217,7 @@ def bounded(key: str) -> str:
     data = key.encode(errors="surrogatepass")
     if len(data) <= _MAX_UNHASHED_BYTES:
         return key
-    begin = data[: MAX_SPELLED_BYTES - _HASH_BYTES - len(_HASH_MARK)].decode(errors="ignore")
+    begin = truncate(key, MAX_SPELLED_BYTES - _HASH_BYTES - len(_HASH_MARK))
     return f"{begin}{_HASH_MARK}{sha256(data).hexdigest()}"
 
 
@@ -228,7 +229,7 @@ def shorten(text: str, max_bytes: int = MAX_SPELLED_BYTES) -> str:
     data = text.encode(errors="surrogatepass")
     if len(data) <= longest:
         return text
-    return f"{data[:longest].decode(errors='ignore')}#{sha256(data).hexdigest()}"
+    return f"{truncate(text, longest)}#{sha256(data).hexdigest()}"
 
 
 def throwaway_key(key: str) -> str:

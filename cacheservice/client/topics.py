@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Final, Generic, Self, assert_never
 
-from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.host import Host
 from cacheservice.client.values.arguments import Duration, checked_seconds
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.values import Reading
 from cacheservice.errors import DeadlineExceeded, InvalidArgument, ResourceExhausted, Unavailable, format_key
 from cacheservice.rpc.channel import CallFailed
+from cacheservice.util.backoff import Backoff
 from cacheservice.util.futures import running_loop
 from cacheservice.v1 import topics_pb2 as pb
 from cacheservice.wire.status import from_call

@@ -26,7 +26,6 @@ from dogpile.cache.api import (
 from dogpile.cache.exception import ValidationError
 
 from cacheservice.client import SyncClient, SyncLock
-from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.loading.load import Load, enter_loads
 from cacheservice.client.locks import MAX_OUTAGE_SECONDS
 from cacheservice.client.spelling import shorten
@@ -42,6 +41,7 @@ from cacheservice.errors import (
     Unavailable,
     format_key,
 )
+from cacheservice.util.backoff import Backoff
 from cacheservice.util.frames import locals_of
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1.cache_pb2 import LOCK_KIND_BEST_EFFORT

@@ -26,7 +26,7 @@ def describe_key(response: ExplainResponse) -> dict[str, str]:
         entry = response.entry
         lines |= {
             "size": f"{entry.value_bytes:,} byte{'' if entry.value_bytes == 1 else 's'}",
-            "written": f"{_duration(entry.age_seconds)} ago",
+            "written": f"{format_duration(entry.age_seconds)} ago",
             "expires": _expiry(entry),
             "tags": ", ".join(map(format_key, entry.tags)) or "(none)",
             "version": str(entry.version),
@@ -53,14 +53,14 @@ def _loads(loads: ExplainedLoads) -> Iterator[str]:
             if len(running) == 1
             else f"{len(running)} loads are in progress, the first"
         )
-        yield f"{subject} for {_duration(running[0])} so far"
+        yield f"{subject} for {format_duration(running[0])} so far"
     if loads.paused_seconds:
-        yield f"loads are paused for another {_duration(loads.paused_seconds)}"
+        yield f"loads are paused for another {format_duration(loads.paused_seconds)}"
     if loads.HasField("ended_seconds_ago"):
         outcomes = {0: "the last load was not stored,", 1: "the last load failed,"}
         outcome = outcomes.get(loads.failures, f"{loads.failures:,} loads in a row failed, the last")
         reason = loads.reason if loads.reason.isprintable() else repr(loads.reason)
-        yield f"{outcome} {_duration(loads.ended_seconds_ago)} ago" + (f" ({reason})" if reason else "")
+        yield f"{outcome} {format_duration(loads.ended_seconds_ago)} ago" + (f" ({reason})" if reason else "")
     elif loads.lease_expired:
         yield "the last load's lease has expired without a value"
 
@@ -74,7 +74,7 @@ def _miss(miss: ExplainedMiss) -> str:
             else f" {format_key(miss.pattern)}"
         )
     if miss.HasField("seconds_ago"):
-        text += f", {_duration(miss.seconds_ago)} ago"
+        text += f", {format_duration(miss.seconds_ago)} ago"
     if miss.caller and not miss.cause.endswith("follower"):
         text += f", by {format_key(miss.caller)}"
     return text + (", if it was cached then" if miss.cause == "lost" else "")
@@ -84,8 +84,4 @@ def _expiry(entry: ExplainedEntry) -> str:
     if not entry.HasField("ttl_seconds"):
         return "never"
     left = entry.ttl_seconds
-    return f"in {_duration(left)}" if left > 0 else f"{_duration(-left)} ago"
-
-
-def _duration(seconds: float) -> str:
-    return f"{seconds:.1f}s" if seconds < 60 else format_duration(seconds)
+    return f"in {format_duration(left)}" if left > 0 else f"{format_duration(-left)} ago"

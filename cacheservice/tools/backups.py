@@ -221,22 +221,20 @@ class Restore:
         wall_ms, [entry] = await asyncio.to_thread(next, self._backup.pages(start))
         entry.value = b""
         await self._pacer.wait(1)
-        for pause in (*RETRY_SECONDS, 0):
+
+        async def send() -> None:
             request = self._request(entry, max(0, self._clock.wall_ms() - wall_ms) / 1_000)
             size = entry.piece.contents_bytes
-            try:
-                response = request and await upload(self._client, request, self._pieces(start), size)
-            except CacheServiceError as error:
-                if pause and isinstance(error, _TRANSIENT):
-                    await asyncio.sleep(pause)
-                    continue
-                self.tally.leave_out(reason_of(error), entry.key)
-                return
+            response = request and await upload(self._client, request, self._pieces(start), size)
             if request is None or response is None:
                 self.tally.gone += 1
             else:
                 self._count([(request, response)])
-            return
+
+        try:
+            await call_with_retries(send, sum(RETRY_SECONDS))
+        except CacheServiceError as error:
+            self.tally.leave_out(reason_of(error), entry.key)
 
     async def _pieces(self, start: Mark) -> AsyncIterator[bytes]:
         pages, is_last = self._backup.pages(start), False

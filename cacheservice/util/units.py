@@ -20,9 +20,9 @@ def parse_duration(text: str) -> float:
 
 
 def format_duration(seconds: float) -> str:
-    """Formats seconds as `parse_duration` reads them, such as "1h30m"; rounded from a minute on."""
+    """Formats seconds as `parse_duration` reads them, such as "1h30m"; to about two digits below a minute."""
     if seconds < _SECONDS["m"]:
-        return f"{round(seconds, 3):g}s"
+        return f"{round(seconds, 3 if seconds < 1 else 1):g}s"
     rest, text = round(seconds), ""
     for unit in "dhms":
         count, rest = divmod(rest, int(_SECONDS[unit]))

@@ -10,13 +10,13 @@ from cacheservice.client.batching.node_stream import NodeStream
 from cacheservice.client.cluster.channel import (
     FIRST_PAUSE_SECONDS,
     LONGEST_PAUSE_SECONDS,
-    Backoff,
     NodeStubs,
     reconnect_pauses,
 )
 from cacheservice.client.cluster.nodes import stream_error
 from cacheservice.client.near_cache.watch import NearWatch, TrackedStream
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, ConnectFailed
+from cacheservice.util.backoff import Backoff
 
 
 class LinkState(Protocol):

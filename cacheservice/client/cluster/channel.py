@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING
 from cacheservice.client.cluster.deadlines import DeadlineChannel
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.rpc.channel import BlockingChannel, Channel, ClientCall, ConnectFailed, node_connector, stub
+from cacheservice.util.backoff import Backoff
 from cacheservice.util.certificates import Certificates
 from cacheservice.v1 import admin_pb2, cache_pb2, cluster_pb2, collections_pb2, explain_pb2, topics_pb2
 from cacheservice.wire.status import EXCHANGE, from_call
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from cacheservice.v1.collections_pb2_grpc import CollectionServiceAsyncStub
     from cacheservice.v1.explain_pb2_grpc import ExplainServiceAsyncStub
     from cacheservice.v1.topics_pb2_grpc import TopicServiceAsyncStub
+
 
 MAX_MESSAGE_BYTES = 1024 * 1024 * 1024
 FIRST_PAUSE_SECONDS = 0.1
@@ -103,23 +104,6 @@ class NodeStubs:
             raise
         self.connect_error = ""
         return call
-
-
-class Backoff:
-    """Exponential backoff with jitter: pauses in seconds, up to `longest`."""
-
-    def __init__(self, first: float, longest: float) -> None:
-        self._first = first
-        self._longest = longest
-        self._bound = first
-
-    def next(self) -> float:
-        pause = random.uniform(self._bound / 2, self._bound)
-        self._bound = min(self._longest, self._bound * 2)
-        return pause
-
-    def reset(self) -> None:
-        self._bound = self._first
 
 
 def reconnect_pauses(backoff: Backoff, *, is_refused: bool) -> tuple[float, float]:

@@ -8,10 +8,11 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from cacheservice.client.cluster import sides
-from cacheservice.client.cluster.channel import Backoff, NodeStubs
+from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.placement import Placement, preparation_of
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.telemetry.otel import untraced_context
+from cacheservice.util.backoff import Backoff
 from cacheservice.util.futures import UPKEEP
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology, WatchTopologyRequest
 

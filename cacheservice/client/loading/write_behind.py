@@ -19,6 +19,7 @@ from cacheservice.client.values.results import SetResult
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, OutcomeUnknown, Unavailable
 from cacheservice.util import exits
+from cacheservice.util.backoff import Backoff
 from cacheservice.util.error_copies import copy_error
 from cacheservice.util.futures import running_loop
 
@@ -245,7 +246,7 @@ class WriteBehind:
         )
 
     async def _write_all(self) -> None:
-        pause = FIRST_PAUSE_SECONDS
+        pauses = Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
         while self._usage_error is None and (self._waiting or self._in_flight):
             if not self._in_flight:
                 for key in list(islice(self._waiting, self._max_batch)):
@@ -260,12 +261,12 @@ class WriteBehind:
                     raise
                 _log.warning("could not write %d values; retrying", len(self._in_flight), exc_info=True)
                 self._failure = failure
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+                await asyncio.sleep(pauses.next())
             else:
                 self._verify_later({key: each.version for key, each in self._in_flight.items()})
                 self._in_flight.clear()
-                self._failure, pause = None, FIRST_PAUSE_SECONDS
+                self._failure = None
+                pauses.reset()
             async with self._changed:
                 self._changed.notify_all()
 
@@ -276,15 +277,14 @@ class WriteBehind:
             self._verifier = asyncio.create_task(self._verify_all())
 
     async def _verify_all(self) -> None:
-        pause = FIRST_PAUSE_SECONDS
+        pauses = Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
         # `flush` takes the keys out of `_unverified`, and puts them back if it fails or is cancelled.
         while self._unverified or self._verifying.locked():
             if not await self._verify():
                 if self._is_closed and (self._usage_error or not self.pending):
                     self._abandon_unverified()
                     return
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+                await asyncio.sleep(pauses.next())
 
     async def _verify(self) -> bool:
         """Deletes the unverified entries that have changed. Returns False if the cache has failed.

@@ -13,12 +13,7 @@ from google.protobuf.message import DecodeError
 from cacheservice.client.batching.batch import Batch
 from cacheservice.client.batching.callers import Future
 from cacheservice.client.batching.node_stream import Driver, Link, NodeStream
-from cacheservice.client.cluster.channel import (
-    FIRST_PAUSE_SECONDS,
-    LONGEST_PAUSE_SECONDS,
-    Backoff,
-    reconnect_pauses,
-)
+from cacheservice.client.cluster.channel import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, reconnect_pauses
 from cacheservice.client.cluster.nodes import stream_error
 from cacheservice.client.sync.nodes import BlockingNodes
 from cacheservice.errors import Unavailable
@@ -34,6 +29,7 @@ from cacheservice.rpc.channel import (
 )
 from cacheservice.rpc.deadlines import ClockEstimate
 from cacheservice.telemetry.otel import Trace
+from cacheservice.util.backoff import Backoff
 from cacheservice.wire.flat import FlatResponse, read_response
 
 

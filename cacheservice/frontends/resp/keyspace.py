@@ -17,6 +17,7 @@ from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Encoded, Error, Re
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
 from cacheservice.server.gateway import RangeKind, resolve
+from cacheservice.util.text import truncate
 from cacheservice.v1.cache_pb2 import ScanRequest
 
 _ANY = Glob(b"*")
@@ -96,7 +97,7 @@ async def flush(conn: Connection, args: list[bytes]) -> Reply:
 async def _page(
     conn: Connection, glob: Glob, cursor: int, size: int, *, read_only: bool = False
 ) -> ScanResponse:
-    prefix = prefix_of(conn.database, glob.prefix).encode()[:MAX_KEY_BYTES].decode(errors="ignore")
+    prefix = truncate(prefix_of(conn.database, glob.prefix), MAX_KEY_BYTES)
     request = ScanRequest(prefix=prefix, page_size=size, read_only=read_only)
     page: ScanResponse = await resolve(conn.gateway.scan(conn.caller, request, None, cursor))
     if page.unreachable and not read_only:

@@ -9,6 +9,7 @@ Fingerprints are part of the peer protocol and of the files, and must not change
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection
 from struct import pack, unpack
@@ -55,11 +56,6 @@ def unpacked(data: bytes) -> set[int]:
 
 def has(data: bytes, fingerprint: int) -> bool:
     """Whether a `packed` set has exactly this fingerprint."""
-    wanted, low, high = fingerprint.to_bytes(FINGERPRINT_BYTES, "big"), 0, len(data) // FINGERPRINT_BYTES
-    while low < high:
-        middle = (low + high) // 2
-        found = data[middle * FINGERPRINT_BYTES : (middle + 1) * FINGERPRINT_BYTES]
-        if found == wanted:
-            return True
-        low, high = (middle + 1, high) if found < wanted else (low, middle)
-    return False
+    wanted, starts = fingerprint.to_bytes(FINGERPRINT_BYTES, "big"), range(0, len(data), FINGERPRINT_BYTES)
+    position = bisect_left(starts, wanted, key=lambda start: data[start : start + FINGERPRINT_BYTES])
+    return data.startswith(wanted, position * FINGERPRINT_BYTES)

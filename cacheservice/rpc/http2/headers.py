@@ -12,6 +12,7 @@ from urllib.parse import quote, unquote
 from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
 from cacheservice.rpc.http2.receiver import End
+from cacheservice.util.text import truncate
 
 logging.getLogger("hpack").setLevel(logging.INFO)
 """At DEBUG level, hpack would log all header values, including credentials."""
@@ -188,7 +189,7 @@ def percent_encode(message: str) -> str:
     quoted = quote(message, safe=_PRINTABLE)
     if len(quoted) <= MAX_MESSAGE_CHARACTERS:
         return quoted
-    beginning = message.encode()[: MAX_MESSAGE_CHARACTERS // len("%XX")].decode(errors="ignore")
+    beginning = truncate(message, MAX_MESSAGE_CHARACTERS // len("%XX"))
     return quote(beginning, safe=_PRINTABLE)
 
 

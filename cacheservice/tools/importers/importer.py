@@ -15,7 +15,6 @@ from queue import SimpleQueue
 from threading import Thread
 from typing import Final, TypeVar
 
-from cacheservice.client.cluster.channel import Backoff
 from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.client.values.keys import checked_key
 from cacheservice.errors import CacheServiceError, InvalidArgument
@@ -32,6 +31,7 @@ from cacheservice.tools.importers.source import (
 )
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.tools.importers.writer import EntryWriter, Postponed
+from cacheservice.util.backoff import Backoff
 
 MAX_IN_FLIGHT: Final = 3
 """Maximum number of batches that are read and written at the same time."""

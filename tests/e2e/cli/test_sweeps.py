@@ -321,7 +321,7 @@ def test_stats_report_what_the_cache_has_saved(unused_cluster: LocalCluster) -> 
     printed = cli("stats", *target).stdout
     assert printed.splitlines()[:2] == [
         "hit ratio:           75.0% of 4 reads since the nodes started",
-        "database time saved: 4.5 min",
+        "database time saved: 4m30s",
     ]
     assert "at 2x memory" in printed
     assert ["billing", "3", "0", "100.0%", "4.5", "min"] in map(str.split, printed.splitlines())

@@ -9,16 +9,12 @@ from contextlib import AsyncExitStack
 import pytest
 
 from cacheservice import Client, SyncClient
-from cacheservice.client.cluster.channel import (
-    FIRST_PAUSE_SECONDS,
-    LONGEST_PAUSE_SECONDS,
-    Backoff,
-    reconnect_pauses,
-)
+from cacheservice.client.cluster.channel import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, reconnect_pauses
 from cacheservice.errors import CacheServiceError
 from cacheservice.rpc.channel import BlockingChannel, Channel, ConnectFailed, Connector
 from cacheservice.rpc.http2 import frames, protocol
 from cacheservice.server.peers.channels import PeerChannels
+from cacheservice.util.backoff import Backoff
 from tests.loop_time import let_pass
 from tests.unit.client.internals import router_of
 from tests.waiting import until
