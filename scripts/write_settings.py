@@ -19,7 +19,7 @@ GROUPS = {
         replication_timeout_seconds forward_timeout_seconds""",
     "Entries": "default_ttl_seconds max_ttl_seconds ttl_jitter compression namespaces",
     "Loading": """stale_seconds stale_if_error_seconds absent_ttl_seconds early_refresh lease_seconds
-        retry_seconds max_concurrent_loads load_brake max_loads_per_second settle_seconds""",
+        retry_seconds max_concurrent_loads max_loads_per_second settle_seconds""",
     "Persistence": """journal snapshot_seconds snapshots_kept snapshot_share restore_timeout_seconds
         restore_wait_seconds restore_after_crash skip_unusable_files""",
     "Limits": """max_value_bytes max_message_bytes max_buffer_memory

@@ -76,8 +76,7 @@ class Member:
     colocated: tuple[str, ...] = ()
     """The namespaces that the member's settings colocate, sorted."""
     front_end_address: str = ""
-    """HOST:PORT that a front end announces to its clients, if any. Older versions drop it when they pass the
-    record on; the complete record then supersedes theirs."""
+    """HOST:PORT that a front end announces to its clients, if any."""
 
     @property
     def rank(self) -> tuple[int, int, str]:
@@ -127,7 +126,7 @@ class Member:
             return rank > other_rank
         if self.incarnation != other.incarnation:
             return self.incarnation > other.incarnation
-        return (self._tie_break(), self.front_end_address) > (other._tie_break(), other.front_end_address)
+        return self._tie_break() > other._tie_break()
 
     def _tie_break(self) -> tuple[int, int, int, str, int, str, str, int, int, tuple[str, ...], int, int]:
         rest = (self.state, self.phase, self.absences, self.zone, self.weight, self.version)

@@ -95,11 +95,6 @@ def namespaces_of(settings: Settings) -> Namespaces:
     return with_modes(Namespaces(default, by_name), settings)
 
 
-def log_removed_settings(settings: Settings) -> None:
-    if settings.load_brake or any(each.load_brake for each in settings.namespaces.values()):
-        _log.warning("load_brake has no effect any more; remove it, and set max_concurrent_loads instead")
-
-
 def log_strict_requirements(settings: Settings) -> None:
     """Tells the operator what the strict namespaces need, if there are any."""
     names = ", ".join(name or "all namespaces by default" for name in settings.strict_namespaces)

@@ -17,11 +17,6 @@ if sys.version_info >= (3, 11):
 else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-if sys.version_info >= (3, 13):
-    from warnings import deprecated as _deprecated
-else:
-    from typing_extensions import deprecated as _deprecated
-
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class _MemberState:
@@ -288,21 +283,10 @@ class OriginSettings(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     NAMESPACES_FIELD_NUMBER: _builtins.int
     MAX_CONCURRENT_LOADS_FIELD_NUMBER: _builtins.int
-    LOAD_BRAKE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name in the settings; empty for the origin of the top level."""
     max_concurrent_loads: _builtins.int
     """How many loads may run at a time, in all clients together; 0 for any number."""
-    @_builtins.property
-    @_deprecated("""This field has been marked as deprecated using proto field options.""")
-    def load_brake(self) -> _builtins.bool:
-        """Never set: the brake has been removed."""
-
-    @load_brake.setter
-    @_deprecated("""This field has been marked as deprecated using proto field options.""")
-    def load_brake(self, value: _builtins.bool) -> None:
-        """Never set: the brake has been removed."""
-
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The namespaces whose values come from it."""
@@ -313,11 +297,10 @@ class OriginSettings(_message.Message):
         name: _builtins.str = ...,
         namespaces: _abc.Iterable[_builtins.str] | None = ...,
         max_concurrent_loads: _builtins.int = ...,
-        load_brake: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["load_brake", b"load_brake", "max_concurrent_loads", b"max_concurrent_loads", "name", b"name", "namespaces", b"namespaces"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_concurrent_loads", b"max_concurrent_loads", "name", b"name", "namespaces", b"namespaces"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

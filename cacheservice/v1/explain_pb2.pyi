@@ -18,11 +18,6 @@ if sys.version_info >= (3, 11):
 else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-if sys.version_info >= (3, 13):
-    from warnings import deprecated as _deprecated
-else:
-    from typing_extensions import deprecated as _deprecated
-
 DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
@@ -223,7 +218,6 @@ class ExplainedLoads(_message.Message):
     FAILURES_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     PAUSED_SECONDS_FIELD_NUMBER: _builtins.int
-    BRAKE_LIMIT_FIELD_NUMBER: _builtins.int
     lease_expired: _builtins.bool
     """True: none is in progress, but a lease has expired without a word from its holder."""
     ended_seconds_ago: _builtins.float
@@ -234,16 +228,6 @@ class ExplainedLoads(_message.Message):
     """Its error if it has failed, and otherwise why its value was not stored."""
     paused_seconds: _builtins.float
     """Seconds for which no further load may begin, because of the failures."""
-    @_builtins.property
-    @_deprecated("""This field has been marked as deprecated using proto field options.""")
-    def brake_limit(self) -> _builtins.int:
-        """Never set: the brake has been removed."""
-
-    @brake_limit.setter
-    @_deprecated("""This field has been marked as deprecated using proto field options.""")
-    def brake_limit(self, value: _builtins.int) -> None:
-        """Never set: the brake has been removed."""
-
     @_builtins.property
     def running_seconds(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """Seconds since each load in progress began, the oldest first."""
@@ -257,11 +241,10 @@ class ExplainedLoads(_message.Message):
         failures: _builtins.int = ...,
         reason: _builtins.str = ...,
         paused_seconds: _builtins.float = ...,
-        brake_limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago", "ended_seconds_ago", b"ended_seconds_ago"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago", "brake_limit", b"brake_limit", "ended_seconds_ago", b"ended_seconds_ago", "failures", b"failures", "lease_expired", b"lease_expired", "paused_seconds", b"paused_seconds", "reason", b"reason", "running_seconds", b"running_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago", "ended_seconds_ago", b"ended_seconds_ago", "failures", b"failures", "lease_expired", b"lease_expired", "paused_seconds", b"paused_seconds", "reason", b"reason", "running_seconds", b"running_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended_seconds_ago: _TypeAlias = _typing.Literal["ended_seconds_ago"]  # noqa: Y015
     _WhichOneofArgType__ended_seconds_ago: _TypeAlias = _typing.Literal["_ended_seconds_ago", b"_ended_seconds_ago"]  # noqa: Y015

@@ -658,7 +658,7 @@ func (l load) release(ctx context.Context, lease *driver.LeaseAt, result outcome
 		}
 		request.Error, request.ErrorKind, request.Tags = describe(result.err), result.kind, l.options.tags
 	}
-	if old := l.cluster.sendRelease(ctx, request).GetFallback(); old != nil && !result.isAbandoned && result.mayGetOld(old.Outcome) {
+	if old := l.cluster.sendRelease(ctx, request).GetFallback(); old != nil && !result.isAbandoned {
 		return outcomeOf(old.Outcome, old.Value)
 	}
 	return result

@@ -13,7 +13,7 @@ import redis
 
 from cacheservice import SyncClient
 from cacheservice.errors import FailedPrecondition
-from cacheservice.testing import NodeProcess, ProcessCluster, wait_until
+from cacheservice.testing import NodeProcess, ProcessCluster
 from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
 
@@ -127,19 +127,6 @@ def test_a_flush_costs_no_journaled_entry_during_an_update_or_after_its_rollback
         check(cluster, ["order"])
         with SyncClient(cluster.addresses, timeout=30) as cache:
             assert not cache.get_many(values_of("product"))
-
-
-def test_clients_of_sentinel_are_sent_only_to_updated_nodes(tmp_path: Path, baseline: Path) -> None:
-    with ProcessCluster(1, *PATIENT, source=baseline, folder=tmp_path, redis_listen="127.0.0.1:0") as cluster:
-        first, second = (cluster.add(name).redis_url for name in ("n2", "n3"))
-        cluster.wait_converged()
-        with redis.Redis.from_url(first) as client:
-
-            def others() -> list[str]:
-                found = client.execute_command("SENTINEL", "SENTINELS", "any")
-                return [f"redis://127.0.0.1:{int(each[b'port'])}" for each in found]
-
-            wait_until(lambda: others() == [second], "n2 names n3 alone")
 
 
 def test_the_snapshots_and_journals_of_the_baseline_are_restored(tmp_path: Path, baseline: Path) -> None:

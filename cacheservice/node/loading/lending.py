@@ -31,7 +31,7 @@ T = TypeVar("T")
 OTHER_TERM_SECONDS = 0.01
 """Pause before a node is asked again that was in another term."""
 MAX_PAUSE_SECONDS = 8.0
-"""Longest pause before a silent member is called again. In a rolling update, older nodes stay silent."""
+"""Longest pause before a silent member is called again."""
 
 
 class Lending:

@@ -3294,7 +3294,7 @@ class Member(_message.Message):
     the one with the higher epoch.
     """
     front_end_address: _builtins.str
-    """host:port at which clients reach its Redis port; empty without one, and from older versions."""
+    """host:port at which clients reach its Redis port; empty without one."""
     @_builtins.property
     def colocated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(

@@ -40,7 +40,7 @@ def own_host() -> str:
 
 
 def front_end_addresses(members: Iterable[Member]) -> list[str]:
-    """Returns the addresses to which clients may be sent. Members of older versions announce none."""
+    """Returns the addresses to which clients may be sent. Members without a Redis port announce none."""
     serving = (each for each in members if each.state is State.ALIVE and each.is_in_ring)
     return [each.front_end_address for each in serving if each.front_end_address]
 

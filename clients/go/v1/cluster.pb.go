@@ -510,12 +510,8 @@ type OriginSettings struct {
 	Namespaces []string `protobuf:"bytes,2,rep,name=namespaces,proto3" json:"namespaces,omitempty"`
 	// How many loads may run at a time, in all clients together; 0 for any number.
 	MaxConcurrentLoads uint32 `protobuf:"varint,3,opt,name=max_concurrent_loads,json=maxConcurrentLoads,proto3" json:"max_concurrent_loads,omitempty"`
-	// Never set: the brake has been removed.
-	//
-	// Deprecated: Marked as deprecated in cacheservice/v1/cluster.proto.
-	LoadBrake     bool `protobuf:"varint,4,opt,name=load_brake,json=loadBrake,proto3" json:"load_brake,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *OriginSettings) Reset() {
@@ -567,14 +563,6 @@ func (x *OriginSettings) GetMaxConcurrentLoads() uint32 {
 		return x.MaxConcurrentLoads
 	}
 	return 0
-}
-
-// Deprecated: Marked as deprecated in cacheservice/v1/cluster.proto.
-func (x *OriginSettings) GetLoadBrake() bool {
-	if x != nil {
-		return x.LoadBrake
-	}
-	return false
 }
 
 // The keys of some namespaces.
@@ -797,15 +785,14 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\rretained_keys\x18\t \x01(\v2\x17.cacheservice.v1.KeySetR\fretainedKeys\x129\n" +
 	"\aorigins\x18\n" +
 	" \x03(\v2\x1f.cacheservice.v1.OriginSettingsR\aorigins\x12'\n" +
-	"\x0floading_clients\x18\v \x01(\rR\x0eloadingClients\"\x99\x01\n" +
+	"\x0floading_clients\x18\v \x01(\rR\x0eloadingClients\"\x88\x01\n" +
 	"\x0eOriginSettings\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
 	"namespaces\x18\x02 \x03(\tR\n" +
 	"namespaces\x120\n" +
-	"\x14max_concurrent_loads\x18\x03 \x01(\rR\x12maxConcurrentLoads\x12!\n" +
-	"\n" +
-	"load_brake\x18\x04 \x01(\bB\x02\x18\x01R\tloadBrake\"G\n" +
+	"\x14max_concurrent_loads\x18\x03 \x01(\rR\x12maxConcurrentLoadsJ\x04\b\x04\x10\x05R\n" +
+	"load_brake\"G\n" +
 	"\x06KeySet\x12\x1d\n" +
 	"\n" +
 	"by_default\x18\x01 \x01(\bR\tbyDefault\x12\x1e\n" +

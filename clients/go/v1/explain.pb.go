@@ -359,10 +359,6 @@ type ExplainedLoads struct {
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Seconds for which no further load may begin, because of the failures.
 	PausedSeconds float64 `protobuf:"fixed64,6,opt,name=paused_seconds,json=pausedSeconds,proto3" json:"paused_seconds,omitempty"`
-	// Never set: the brake has been removed.
-	//
-	// Deprecated: Marked as deprecated in cacheservice/v1/explain.proto.
-	BrakeLimit    uint32 `protobuf:"varint,7,opt,name=brake_limit,json=brakeLimit,proto3" json:"brake_limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -439,14 +435,6 @@ func (x *ExplainedLoads) GetPausedSeconds() float64 {
 	return 0
 }
 
-// Deprecated: Marked as deprecated in cacheservice/v1/explain.proto.
-func (x *ExplainedLoads) GetBrakeLimit() uint32 {
-	if x != nil {
-		return x.BrakeLimit
-	}
-	return 0
-}
-
 var File_cacheservice_v1_explain_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_explain_proto_rawDesc = "" +
@@ -484,17 +472,15 @@ const file_cacheservice_v1_explain_proto_rawDesc = "" +
 	"secondsAgo\x88\x01\x01\x12\x18\n" +
 	"\apattern\x18\x03 \x01(\tR\apattern\x12\x16\n" +
 	"\x06caller\x18\x04 \x01(\tR\x06callerB\x0e\n" +
-	"\f_seconds_ago\"\xa5\x02\n" +
+	"\f_seconds_ago\"\x93\x02\n" +
 	"\x0eExplainedLoads\x12'\n" +
 	"\x0frunning_seconds\x18\x01 \x03(\x01R\x0erunningSeconds\x12#\n" +
 	"\rlease_expired\x18\x02 \x01(\bR\fleaseExpired\x12/\n" +
 	"\x11ended_seconds_ago\x18\x03 \x01(\x01H\x00R\x0fendedSecondsAgo\x88\x01\x01\x12\x1a\n" +
 	"\bfailures\x18\x04 \x01(\x04R\bfailures\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12%\n" +
-	"\x0epaused_seconds\x18\x06 \x01(\x01R\rpausedSeconds\x12#\n" +
-	"\vbrake_limit\x18\a \x01(\rB\x02\x18\x01R\n" +
-	"brakeLimitB\x14\n" +
-	"\x12_ended_seconds_ago2^\n" +
+	"\x0epaused_seconds\x18\x06 \x01(\x01R\rpausedSecondsB\x14\n" +
+	"\x12_ended_seconds_agoJ\x04\b\a\x10\bR\vbrake_limit2^\n" +
 	"\x0eExplainService\x12L\n" +
 	"\aExplain\x12\x1f.cacheservice.v1.ExplainRequest\x1a .cacheservice.v1.ExplainResponseB3\n" +
 	"\x0fcacheservice.v1P\x01Z\x1ecacheservice/v1;cacheservicev1b\x06proto3"

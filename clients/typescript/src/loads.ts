@@ -619,11 +619,7 @@ export class Loads {
       const response = await this.#sendRelease(job, lease, report);
       const fallback = verified ? undefined : response?.fallback;
       const read = fallback && leasedRead(fallback.outcome, fallback.value);
-      if (
-        read?.found &&
-        mayGetOld(failure, read.isStale) &&
-        (!read.data || values.tryDecode(read.data) !== undefined)
-      ) {
+      if (read?.found && (!read.data || values.tryDecode(read.data) !== undefined)) {
         this.#report("serving a stale value, because its loader failed", error);
         return read;
       }

@@ -10,7 +10,7 @@ import pytest
 from cacheservice.keys import FOLLOWER_NAMESPACE
 from cacheservice.node.regions.modes import RegionMode, mode_of
 from cacheservice.server.config import InheritedSettings, Settings
-from cacheservice.server.from_settings import log_removed_settings, namespaces_of
+from cacheservice.server.from_settings import namespaces_of
 from cacheservice.server.regions.settings import log_inherited_regions
 
 REGIONS = {"region": "eu", "regions_default": "copy"}
@@ -25,7 +25,6 @@ TOP_LEVEL: dict[str, Any] = {
     "early_refresh": 2,
     "verify": 0.5,
     "redis_nx_is_fill": True,
-    "load_brake": True,
     "max_concurrent_loads": 7,
 }
 
@@ -137,18 +136,6 @@ def test_namespaces_share_the_settings_of_their_origin() -> None:
 def test_unclear_origins_are_refused(given: dict[str, Any], error: str) -> None:
     with pytest.raises(ValueError, match=error):
         Settings.model_validate({"max_concurrent_loads": 9, "namespaces": given})
-
-
-@pytest.mark.parametrize("given", [{"load_brake": True}, {"namespaces": {"a": {"load_brake": True}}}])
-def test_the_removed_brake_is_accepted_with_a_warning(
-    given: dict[str, Any], caplog: pytest.LogCaptureFixture
-) -> None:
-    log_removed_settings(Settings(load_brake=False))
-    assert not caplog.text
-    settings = Settings.model_validate(given | {"max_concurrent_loads": 5})
-    log_removed_settings(settings)
-    assert "load_brake has no effect" in caplog.text
-    assert (settings.namespace("a").origin, settings.namespace("a").max_concurrent_loads) == ("", 5)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,6 @@ from fastapi import HTTPException
 from cacheservice import Client, NearCache, SyncClient
 from cacheservice.server.config import NamespaceSettings
 from tests.unit.client.conftest import Connect, Start
-from tests.unit.client.internals import load_backend_of
 from tests.unit.client.origin import Origin
 
 NOBODY = "127.0.0.1:1"
@@ -58,24 +57,6 @@ async def test_an_answer_ends_the_old_values_of_a_whole_query(address: str, conn
     with pytest.raises(HTTPException):
         await cache.get_or_load_many(keys, origin.load_many)
     assert await cache.get_many(keys) == {}
-
-
-@pytest.mark.parametrize("error", [HTTPException(403), KeyError()])
-async def test_the_fallback_of_an_older_node_is_ignored(
-    address: str, connect: Connect, error: Exception, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cache = await connect(address)
-    origin, backend = await expired(cache, "kept:a"), load_backend_of(cache)
-    release, origin.error = backend.release, error
-
-    def without_kinds(requests: Any, extra_seconds: float) -> Any:
-        for request in requests:
-            request.ClearField("error_kind")
-        return release(requests, extra_seconds)
-
-    monkeypatch.setattr(backend, "release", without_kinds)
-    with pytest.raises(type(error)):
-        await cache.get_or_load("kept:a", origin.load)
 
 
 async def test_a_blocking_client_follows_the_rule_and_its_predicate(address: str, connect: Connect) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,7 +14,6 @@ from redis import Redis, RedisCluster, Sentinel
 from cacheservice.frontends.resp.clients import PATIENCE_SECONDS
 from cacheservice.frontends.resp.discovery.directory import MAX_NODES, Directory, Endpoint
 from cacheservice.membership import Member, Phase, State
-from cacheservice.server.codecs.gossip import member_from_proto, member_to_proto
 from cacheservice.server.config import Settings
 from cacheservice.server.ports.listening import front_end_addresses
 from tests.unit.frontends.resp.clients import RedisClient, redis_cluster
@@ -62,13 +60,6 @@ def test_only_nodes_that_serve_and_can_be_reached_are_announced() -> None:
     assert told([*others, member("10.0.0.6:6379")], "10.1.0.1") == [("10.0.0.6", 6379)]
     assert told(others, "10.1.0.1") == [("10.0.0.1", 6379)]
     assert told(others, "10.1.0.1", own="127.0.0.1:6379") == [("10.0.0.77", 6379)]
-
-
-def test_a_record_with_its_address_supersedes_one_that_an_older_version_passed_on() -> None:
-    complete = member_from_proto(member_to_proto(member("10.0.0.1:6379")))
-    relayed = replace(complete, front_end_address="")
-    assert complete.supersedes(relayed)
-    assert not relayed.supersedes(complete)
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:6379", "[::]:6379", "cache:0", "a b:6379"])

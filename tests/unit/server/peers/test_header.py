@@ -99,7 +99,7 @@ async def test_a_node_from_before_the_header_is_told_why(peer: Any, handled: lis
     for call in STREAMS:
         error = await error_of(peer, call, None)
         assert isinstance(error, ProtocolMismatch)
-        assert f"older protocol and this node's protocol {PROTOCOL}" in error.message
+        assert f"protocol 0 and this node's protocol {PROTOCOL}" in error.message
     assert handled == []
 
 

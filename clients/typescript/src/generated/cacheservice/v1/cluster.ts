@@ -77,7 +77,6 @@ export interface OriginSettings {
   name: string;
   namespaces: string[];
   maxConcurrentLoads: number;
-  loadBrake: boolean;
 }
 
 export interface KeySet {
@@ -565,7 +564,7 @@ export const Topology: MessageFns<Topology> = {
 };
 
 function createBaseOriginSettings(): OriginSettings {
-  return { name: "", namespaces: [], maxConcurrentLoads: 0, loadBrake: false };
+  return { name: "", namespaces: [], maxConcurrentLoads: 0 };
 }
 
 export const OriginSettings: MessageFns<OriginSettings> = {
@@ -578,9 +577,6 @@ export const OriginSettings: MessageFns<OriginSettings> = {
     }
     if (message.maxConcurrentLoads !== 0) {
       writer.uint32(24).uint32(message.maxConcurrentLoads);
-    }
-    if (message.loadBrake !== false) {
-      writer.uint32(32).bool(message.loadBrake);
     }
     return writer;
   },
@@ -622,14 +618,6 @@ export const OriginSettings: MessageFns<OriginSettings> = {
             message.maxConcurrentLoads = reader.uint32();
             continue;
           }
-          case 4: {
-            if (tag !== 32) {
-              break;
-            }
-
-            message.loadBrake = reader.bool();
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -650,7 +638,6 @@ export const OriginSettings: MessageFns<OriginSettings> = {
     message.name = object.name ?? "";
     message.namespaces = object.namespaces?.map((e) => e) || [];
     message.maxConcurrentLoads = object.maxConcurrentLoads ?? 0;
-    message.loadBrake = object.loadBrake ?? false;
     return message;
   },
 };

@@ -59,7 +59,6 @@ export interface ExplainedLoads {
   failures: bigint;
   reason: string;
   pausedSeconds: number;
-  brakeLimit: number;
 }
 
 function createBaseExplainRequest(): ExplainRequest {
@@ -562,7 +561,6 @@ function createBaseExplainedLoads(): ExplainedLoads {
     failures: 0n,
     reason: "",
     pausedSeconds: 0,
-    brakeLimit: 0,
   };
 }
 
@@ -592,9 +590,6 @@ export const ExplainedLoads: MessageFns<ExplainedLoads> = {
     }
     if (message.pausedSeconds !== 0) {
       writer.uint32(49).double(message.pausedSeconds);
-    }
-    if (message.brakeLimit !== 0) {
-      writer.uint32(56).uint32(message.brakeLimit);
     }
     return writer;
   },
@@ -670,14 +665,6 @@ export const ExplainedLoads: MessageFns<ExplainedLoads> = {
             message.pausedSeconds = reader.double();
             continue;
           }
-          case 7: {
-            if (tag !== 56) {
-              break;
-            }
-
-            message.brakeLimit = reader.uint32();
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -701,7 +688,6 @@ export const ExplainedLoads: MessageFns<ExplainedLoads> = {
     message.failures = (object.failures !== undefined && object.failures !== null) ? BigInt(object.failures) : 0n;
     message.reason = object.reason ?? "";
     message.pausedSeconds = object.pausedSeconds ?? 0;
-    message.brakeLimit = object.brakeLimit ?? 0;
     return message;
   },
 };
