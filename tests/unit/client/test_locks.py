@@ -79,7 +79,7 @@ def simulated(story: Callable[[Network], Coroutine[Any, Any, None]]) -> Callable
 
     def test(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(locks, "real_time", lambda: asyncio.get_running_loop().time())
-        monkeypatch.setattr(locks, "random", Random(1))
+        monkeypatch.setattr("cacheservice.util.backoff.random", Random(1))
         run(main())
 
     return test
