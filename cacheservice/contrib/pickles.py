@@ -87,8 +87,8 @@ def verified(secrets: Collection[str | bytes], key: str, signed: bytes) -> bytes
     if secret and secret in secrets and len(signed) == len(data) + _TRAILER_BYTES and signed.startswith(data):
         return data
     data = signed[:-_TRAILER_BYTES]
-    for secret in filter(None, secrets):
-        if hmac.compare_digest(trailer, _mac(secret, key, data) + _SIGNED):
+    for secret in secrets:
+        if secret and hmac.compare_digest(trailer, _mac(secret, key, data) + _SIGNED):
             _recent.add(key, trailer, secret, data)
             return data
     raise Untrusted("it was not signed with our secret, or not for this key")
