@@ -327,7 +327,7 @@ def test_stats_report_what_the_cache_has_saved(unused_cluster: LocalCluster) -> 
     assert ["billing", "3", "0", "100.0%", "4m30s"] in map(str.split, printed.splitlines())
     line = next(line for line in printed.splitlines() if line.startswith("slow "))
     assert line.split()[1] == "2"
-    assert line.split()[-3:] == ["75.0%", "4m30s"]
+    assert line.split()[-2:] == ["75.0%", "4m30s"]
 
 
 def test_tables_do_not_pass_escape_sequences_of_keys_to_the_terminal(
