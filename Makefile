@@ -28,7 +28,7 @@ lock = $(LOCK) $(addprefix --extra ,server $(2)) pyproject.toml --constraint bui
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-grpc demo-fresh test test-all core unit newest compiled models slow java network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
+.PHONY: help run demo demo-grpc test test-all core unit newest compiled models slow java network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands sync-client lock wheels tools clean
 # Two runs of tests with time limits must not share the cores.
 .NOTPARALLEL:
 
@@ -42,8 +42,6 @@ demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for
 	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT) $(if $(FORGET),--forget)
 demo-grpc: $(VENV)/test ## Cache a small gRPC service by declaring it in its proto file, and call it with grpcurl
 	@PATH="$$PATH:$(CURDIR)/.tools" $(BIN)/python clients/examples/grpc_service/demo.py
-demo-fresh: $(VENV)/benchmark # Plot how long old rows are served, with a delayed PostgreSQL standby and two regions
-	@$(BIN)/python -m benchmarks fresh
 test: lint arch core ## Check style and imports, and test the core and each feature's main path (a minute)
 # The steps of test-all and of CI, which runs the untimed ones beside the timed ones.
 STEPS_first := test breaking newest
@@ -100,7 +98,7 @@ breaking: $(VENV)/test # Check that the proto files stay compatible with the fro
 	$(BIN)/buf breaking --against ".git#ref=$$(cat proto/BASELINE)"
 scan: .tools/done # Check the manifests and the Helm chart against Checkov's policies
 	PYTHON=$(PYTHON) deploy/scan.sh
-bench: $(if $(NAME),$(VENV)/benchmark build/compiled/made .venv-proto/done .tools/done) ## Measure the compiled build: NAME=peers ARGS=--help; without NAME, list the benchmarks
+bench: $(if $(NAME),$(VENV)/benchmark build/compiled/made .venv-proto/done .tools/done) ## Measure the compiled build: NAME=capacity ARGS=--help; without NAME, list the benchmarks
 	@$(if $(NAME),cd build/compiled && ../../$(BIN)/python,$(PYTHON)) -m benchmarks $(NAME) $(ARGS)
 
 docs: $(VENV)/docs # Build the documentation site in build/site; fails on a broken link

@@ -8,22 +8,16 @@ import sys
 from pathlib import Path
 
 BENCHMARKS = {
-    "store": "all_figures churn compression compression_hits hit_ratio memory miss_causes plot policies"
-    " speed",
-    "client": "adapters builds frameworks go grpc_responses near_cache operations peers reconnects"
-    " redis_protocol scripts spring stubs typescript",
-    "cluster": "abuse capacity density failover fleet follow follow_backfill follow_migrations"
-    " follow_race full_pods idle job_queues leaderboard leaderboard_faults"
-    " membership moving production proxies regions sql strict tail transports",
-    "persistence": "imports snapshots",
-    "demos": "django_stampede feed feed_cluster flush fresh fresh_race loading restart staleness storms",
+    "store": "churn hit_ratio memory policies speed",
+    "client": "adapters builds go grpc_responses near_cache operations redis_protocol spring stubs"
+    " typescript",
+    "cluster": "abuse capacity density failover fleet follow moving production tail",
+    "demos": "restart storms",
 }
 """By folder. The other modules in these folders, and those in `harness`, are their parts."""
 MODULES = {
     name: f"benchmarks.{folder}.{name}" for folder, names in BENCHMARKS.items() for name in names.split()
 }
-# These two measure with the tests' simulators of pods and of gossip, so they live beside them.
-MODULES |= {"full_pods": "tests.e2e.measure_full_pods", "membership": "tests.simulation.measure_membership"}
 
 
 def summary(name: str) -> str:

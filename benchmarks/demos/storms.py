@@ -29,7 +29,7 @@ from benchmarks.demos.storms_scenarios import (
 )
 from benchmarks.harness.turns import print_header, print_row
 
-PICTURE = Path(__file__).resolve().parents[2] / "docs/images/storms.png"
+PICTURE = Path(__file__).resolve().parents[2] / "build/storms.png"
 PLOTTED = ("Django, cold start", "Django, outage", "ten namespaces, cold start", "ten namespaces, outage")
 COLOURS = {"limit": "#0072b2", "defaults": "#e69f00", "Valkey": "#d55e00"}
 CALM_SECONDS = 25

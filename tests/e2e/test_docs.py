@@ -156,7 +156,7 @@ def test_documented_commands_exist(page: Path) -> None:
         for name in re.findall(r"\bmake ([a-z][a-z-]+)", command):
             assert name in TARGETS, command
         for name in re.findall(r"(?:python -m benchmarks |make bench NAME=)(\w+)", command):
-            assert [*ROOT.glob(f"benchmarks/*/{name}.py"), *ROOT.glob(f"tests/*/measure_{name}.py")], command
+            assert [*ROOT.glob(f"benchmarks/*/{name}.py")], command
         for name in re.findall(r"kubectl apply -k (\S+)", command):
             assert (ROOT / name / "kustomization.yaml").exists(), command
         for name, test in re.findall(r"pytest \"?(tests/[\w/.]+)(?:::(\w+))?", command):

@@ -1,6 +1,6 @@
 """Races updates in MySQL with loads, while the follower, a node and the database are killed.
 
-python -m benchmarks follow_race [--database mysql-9] [--updates 100000]
+python -m tests.faults.checks.follow_race [--database mysql-9] [--updates 100000]
 
 Each row is updated once, so that no later update hides a stale entry, and is loaded around its commit. The
 entries are checked whenever the follower reports no lag, so that the flush after a kill hides few of them.

@@ -1,6 +1,6 @@
 """A sorted set of 100 MB under steady increments, during a join, a failover and a restart of all nodes.
 
-    python -m benchmarks leaderboard_faults [--players 2000000] [--journal write]
+    python -m tests.faults.checks.leaderboard_faults [--players 2000000] [--journal write]
 
 Checks that every acknowledged increment is there, on each copy, and that no node was excluded for a stall.
 Shows what the join adds to the latency of other keys.
@@ -20,7 +20,6 @@ from tempfile import TemporaryDirectory
 
 import redis
 
-from benchmarks.cluster.leaderboard import BATCH, name
 from cacheservice import SyncClient
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.errors import CacheServiceError
@@ -30,6 +29,11 @@ from cacheservice.testing.processes import NodeProcess, wait_until
 KEY = "leaderboard"
 ACTIVE_PLAYERS = 5_000
 PAUSE_SECONDS = 0.002
+BATCH = 1_000
+
+
+def name(number: int) -> bytes:
+    return b"p:%011d" % (number * 7_919_000_003 % 10**11)
 
 
 @contextmanager

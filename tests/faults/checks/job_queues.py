@@ -1,6 +1,6 @@
 """Jobs of Celery and Dramatiq that are lost or run twice while nodes are killed, beside Valkey with Sentinel.
 
-    python -m benchmarks job_queues [--libraries celery dramatiq] [--servers cacheservice valkey]
+    python -m tests.faults.checks.job_queues [--libraries celery dramatiq] [--servers cacheservice valkey]
 
 Both have three nodes, and write each change to the disk before they acknowledge it. Every 20 seconds one node
 is killed, the primary first and then the others in turn, and started again after 5 seconds. A job is lost if
@@ -26,11 +26,11 @@ from tempfile import TemporaryDirectory
 
 import redis
 
-from benchmarks.harness.servers import free_ports, program
-from benchmarks.harness.steady_load import say
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.testing import ProcessCluster, wait_until
+from cacheservice.testing.processes import free_port
 from cacheservice.testing.reaper import doomed_group
+from tests.programs import program
 
 KILL_SECONDS = 20
 DOWN_SECONDS = 5
@@ -40,7 +40,7 @@ QUIET_SECONDS = 20
 """A run ends when no job has run for this long."""
 MASTER = "jobs"
 WORKERS = 2
-_APP = "benchmarks.cluster.job_queue_app"
+_APP = "tests.faults.checks.job_queue_app"
 _WORKER_COMMANDS = {
     "celery": ("celery", "--app", _APP, "worker", "--concurrency", "2", "--hostname", "{name}"),
     "dramatiq": ("dramatiq", _APP, "--processes", "1", "--threads", "2"),
@@ -116,7 +116,8 @@ class Valkeys:
     """A master and two replicas. Each has a Sentinel, which is killed with it."""
 
     def __init__(self, folder: Path) -> None:
-        ports = free_ports(6)
+        first = free_port(6)
+        ports = list(range(first, first + 6))
         self.address = {"sentinels": ports[3:]}
         self._folder = folder
         self._ports = ports[:3]
@@ -264,7 +265,7 @@ async def measure(library: str, server: str, jobs: int, rate: float, folder: Pat
             supervisor.cancel()
             runs = app.runs()
     twice = sum(times > 1 for times in runs.values())
-    say(
+    print(
         f"{library} on {server}: of {jobs:,} jobs, {jobs - len(runs)} lost and {twice} run twice;"
         f" {kills} nodes killed, {app.worker_exits} workers exited"
     )

@@ -19,12 +19,11 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from benchmarks.demos.fresh_database import NEW, OLD, Database, create_tables, publish
-from benchmarks.harness.steady_load import print_table, say
 from cacheservice import Client
 from cacheservice.testing import ProcessCluster
 from cacheservice.testing.follower import FollowerProcess
 from cacheservice.testing.postgres import Postgres
+from tests.faults.checks.fresh_database import NEW, OLD, Database, create_tables, publish
 
 LAG_SECONDS = 1.0
 DOWN_SECONDS = 1.0
@@ -53,7 +52,7 @@ class Race:
         async with asyncio.TaskGroup() as tasks:
             for number in range(rounds):
                 if name := due.get(number):
-                    say(f"killing {name}")
+                    print(f"killing {name}")
                     tasks.create_task(asyncio.to_thread(interrupt, *outages[name]))
                 tasks.create_task(self._round(number))
                 await asyncio.sleep(ROWS_PER_ROUND["settled"] / rate)
@@ -168,9 +167,8 @@ def main() -> None:
             race = asyncio.run(measure(options.updates // ROWS_PER_ROUND["settled"], options.rate, stack))
     except FileNotFoundError as error:
         sys.exit(str(error))
-    print_table(
-        {name: {row: f"{count:,}" for row, count in each.items()} for name, each in race.counts.items()}
-    )
+    for name, counts in race.counts.items():
+        print(f"{name}:", ", ".join(f"{row} {count:,}" for row, count in counts.items()))
     print(f"\nlongest lag of the standby: {race.longest_lag:.1f} s (settle_seconds is {SETTLE_SECONDS:g})")
     print(f"longest time from commit to invalidation: {race.longest_invalidation:.1f} s")
     if [name for name, each in race.counts.items() if each["stale after the window"]] != ["control"]:

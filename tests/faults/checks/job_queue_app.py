@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import redis
 
-from benchmarks.cluster.job_queues import MASTER, REDELIVERY_SECONDS, Setup
+from tests.faults.checks.job_queues import MASTER, REDELIVERY_SECONDS, Setup
 
 setup = Setup(**json.loads(os.environ["JOB_QUEUE"]))
 done = os.open(setup.done, os.O_WRONLY | os.O_APPEND)

@@ -1,0 +1,1 @@
+"""Long checks of correctness beside real databases and job queues. The folder above has their README."""
