@@ -146,23 +146,6 @@ nav:
       - repository/ARCHITECTURE.md
       - Replication: design/replication.md
       - design/loading.md
-      - Regions: design/regions.md
-      - Membership: design/membership.md
-      - design/many-members.md
-      - Storage engine: design/storage.md
-      - Large collections: design/collections.md
-      - Transports: design/transports.md
-      - design/batching.md
-      - design/latency.md
-      - Tracking: design/tracking.md
-      - Client core and drivers: design/client-core.md
-  - Benchmarks:
-      - Overview: benchmarks/index.md
-      - Performance: benchmarks/performance.md
-      - Faults: benchmarks/faults.md
-      - Accidents: benchmarks/accidents.md
-      - Storms: benchmarks/storms.md
-      - Cache stampedes: benchmarks/stampede.md
-      - Hit ratio: benchmarks/hit-ratio.md
-      - Memory: benchmarks/memory.md
-      - Snapshots: benchmarks/snapshots.md
+      - Storage: design/storage.md
+      - gRPC servers: design/transports.md
+  - Measurements: benchmarks.md

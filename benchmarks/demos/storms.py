@@ -1,6 +1,18 @@
 """Whether a database survives a cold start and an outage, and what a limit on loads costs otherwise.
 
-docs/benchmarks/storms.md describes the three parts. They take about 25 minutes, one minute and 20 minutes.
+Its three parts take about 25 minutes, one minute and 20 minutes.
+
+Users read four times as much as the database can serve. Once a second they also need an *other query*, which
+has no cache, and a *cached page*, which was stored beforehand. All sides get the same requests at the same
+time, each with a database of its own. storms_scenarios.py has the stories.
+
+Nodes and clients are real. Queries sleep as if they shared the database's cores, also in PostgreSQL. A real
+database loses capacity under overload, and would suffer more. Sides are origins of the same nodes, except in
+an outage. Python's clients share one process, except under gunicorn.
+
+The benchmark prints how late its requests began. It discards all sides of a run, and repeats them, if the p99
+of that exceeds 0.1 s, or if a node has waited for a core for over 90 % of any second. It does not watch the
+web servers. On a busy machine, lower `--at-once`.
 """
 
 from __future__ import annotations

@@ -4,6 +4,12 @@
 the recorded logs (see workloads.py), redis-server, a C compiler and the group `benchmark`, and takes about
 a quarter of an hour on one core. Keys fall into segments by Python's own hash, so that figures differ by a
 few hundredths of a point from run to run, unless PYTHONHASHSEED is set.
+
+policy_logs.py has the sources of the logs.
+
+Redis's LRU clock moves once a second. In a replay at full speed all entries would look equally old, which
+would cost Redis 4 to 6 points. So the replay sets its clock: a second per request for `allkeys-lru`, a
+millisecond for `allkeys-lfu`, and the log's own time where there are times to live.
 """
 
 from __future__ import annotations

@@ -1,7 +1,20 @@
-"""The recorded logs on which `adaptive` is judged, by family. docs/benchmarks/hit-ratio.md has the sources.
+"""The recorded logs on which `adaptive` is judged, by family.
 
 A family is what one source recorded. Its logs resemble one another, so it is held out as a whole or not at
 all.
+
+The project ships no logs. Each line has files, their repository on GitHub, and their folder there.
+
+- `orm-night.trace.xz`, `web07.trace.xz`: ben-manes/caffeine; `cache2k`.
+- `cpp`, `gli`, `multi3`, `ps`, `sprite`, each `.trace.gz`: the same; `lirs`.
+- `gcc`, `gzip`, `mcf`, `swim`, `twolf`, each `.trace.gz`: the same; `address`.
+- `w106.trace.xz`; `trace_vaultservice.gz`: the same; `cloud_physics`; `corda`.
+- `P3`, `P6`, `P12`, each `.lis.zst` (Megiddo and Modha, "ARC", FAST 2003): moka-rs/cache-trace; `arc`.
+- `cloudPhysicsIO.oracleGeneral.bin`: 1a1a11a/libCacheSim; `data`.
+
+Caffeine's folders are in `simulator/src/main/resources/com/github/benmanes/caffeine/cache/simulator/parser`.
+The five logs of the comparison with Redis are its `cache2k/orm-busy`, `cache2k/web12`, `scarab/scarab-recs`
+and `adapt_size/request`, and `arc/OLTP` of moka-rs/cache-trace, converted to keys.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""The client for Python applications."""
+"""The client for Python applications.
+
+`Client` and `SyncClient` share their commands, batching, routing and failover, and differ in how they wait.
+commands.py and collections/ check arguments, build requests and decode results. batching/ is the core, which
+does no I/O. It sees a *driver* through `Driver` and `Link`: aio/ for an event loop, and sync/driver.py for
+the calling thread. Commands are coroutines. With the blocking driver they never suspend, so they need no
+event loop.
+
+Collections, locks and subscriptions do not get the client, but its `Host`. host.py declares what they may
+ask. `ClientHost` implements it for a `Client`, and `SyncClientHost` implements the collections' share for a
+`SyncClient`. Ruff's rule SLF001 keeps other modules from a client's private members.
+"""
 
 from cacheservice.client.client import Client
 from cacheservice.client.collections.collection import CollectionWrite, Incremented, MembersWrite, Popped

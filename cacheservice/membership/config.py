@@ -1,4 +1,9 @@
-"""Settings of the failure detector and of gossip."""
+"""Settings of the failure detector and of gossip.
+
+`suspicion_ms` is no setting. Its 4 seconds tolerate a process that pauses for 5, as a throttled pod or a
+migrating virtual machine does. Each second less reports a death a second sooner, and takes shorter pauses for
+deaths. Many deaths at once take longer, because a node cannot tell them from a fault of its own connection.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,15 @@
 
 Expiry leaves no record, and hints and handoffs see only live entries. So an expired entry on the disk may
 have missed writes, and time that one process has deducted must stay deducted. This module does no I/O.
+
+Entries on the disk age by a clock of their folder, which never runs backwards. A node saves it at its start
+and stop, with each snapshot and journal commit, and before it completes a handoff. With `journal = "write"`,
+a write that finds its key missing waits until the clock is saved. So an expired entry does not return once
+such a write or a handoff has relied on its absence.
+
+On the same boot of a Linux machine, the uptime measures how long the node was down. Otherwise the wall clock
+does, which may be wrong. So among the owners of a journaled entry, those that kept running count first, and
+then the one that has deducted the least downtime.
 """
 
 from __future__ import annotations

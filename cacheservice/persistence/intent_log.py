@@ -2,6 +2,15 @@
 
 The kernel keeps the pages of a killed process, so the log is complete until the machine reboots. An orderly
 stop syncs it, and makes it valid for any boot.
+
+The log takes 1/64 of `max_memory`, between 256 KiB and 16 MiB. Keys are in a Bloom filter, so some unchanged
+entries are left out too: with 16 MiB, 0.02 % after changes to a million keys, and 10 % after ten million.
+Until its next snapshot, a node counts *all* entries as changed
+
+- if invalidations fill their part of the log, some 60,000 with 16 MiB;
+- if it has restarted while the cluster went on;
+- after a handoff, if it has evicted entries since the snapshot, because a handoff compares only the entries
+  in memory.
 """
 
 from __future__ import annotations

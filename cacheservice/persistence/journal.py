@@ -2,6 +2,18 @@
 
 A disk whose commits keep being late is *slow*: it loses nothing, so writes wait for it. After an error, or a
 commit that hangs, it has *failed*: records are lost, so writes that must be durable are refused.
+
+Writes that wait at the same time share one `fsync`. With `journal = "write"`, a replica confirms a write only
+once it is on its own disk, and a moved entry is on the new owner's disk before the old one drops it.
+Evictions are journaled too, because an entry that is only on the disk would miss later writes.
+
+Each snapshot replaces the journal before it, and is written early if the journal exceeds `max_memory`. The
+journal leaves room on the volume for that snapshot, and counts as failing when only this reserve is left.
+After a disk error it counts as failing until a new snapshot has covered the lost changes.
+
+Two empty files mark what a journal lacks. `NUMBER.failed` makes a restart prefer other nodes' entries with
+`journal = "second"`. `NUMBER.gap` means that files were skipped or missing, or that a namespace has just got
+its journal. The node then does not count as up to date.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The manifest of a data folder: its id, the node's vote on the configuration, and the files to restore."""
+"""The manifest of a data folder: its id, the node's vote on the configuration, and the files to restore.
+
+`manifest.1` and `manifest.2` are two copies of the folder's id, the node's vote on the configuration, and the
+names of the files that it needs. Each takes 1 MiB from the start. They are overwritten in place, which works
+on a full volume unless its file system copies on write. If a needed file is missing or from elsewhere, the
+node does not count as up to date.
+"""
 
 from __future__ import annotations
 

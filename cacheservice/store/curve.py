@@ -1,4 +1,8 @@
-"""Estimates the hit ratio that the store would have with half and with twice its memory."""
+"""Estimates the hit ratio that the store would have with half and with twice its memory.
+
+`cacheservice stats` estimates from it the hit ratio with half and with twice the memory. With only a few
+thousand entries, that can be off by ten points or more.
+"""
 
 from __future__ import annotations
 

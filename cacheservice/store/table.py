@@ -1,4 +1,10 @@
-"""A hash table of keys and packed entries, without an object for each of them."""
+"""A hash table of keys and packed entries, without an object for each of them.
+
+An entry is a small number, its slot. Its key, and the entry itself if that has at most 512 bytes, are in a
+page: one `bytes` for eight slots. A larger entry is an object of its own, which reads do not copy. Offsets,
+hash chains and the links of the eviction policy are arrays of 16-bit numbers. A write makes a new page, so
+removed data is freed at once.
+"""
 
 from __future__ import annotations
 

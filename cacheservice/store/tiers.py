@@ -4,6 +4,10 @@ While the entries that belong in a tier above CACHED fit into its share, they ar
 policy does not see them. Once they exceed it, all are *demoted*, and compete like cached entries. So a cache
 that merely has no times to live keeps the hit ratio of its policy. When evictions have brought the tier
 back within its share, a demoted entry that the policy picks as a victim is protected again.
+
+Each node derives the tier from the key and the entry, so nothing else travels to replicas or files. A rate
+limit is known by its value. A lock has a mark, which is packed in a field that only hashes use. Protected
+entries go first in snapshots and handoffs, and a full node evicts cached entries to accept them.
 """
 
 from __future__ import annotations

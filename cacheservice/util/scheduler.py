@@ -2,9 +2,45 @@
 
 A job is a kind of work, such as expiry or a handoff. It divides itself into steps of about 0.1 ms, and awaits
 `Scheduler.pause` before each. A slice is the time for which steps run one after another. However many jobs
-there are, one iteration of the loop has at most one slice. See docs/design/latency.md.
+there are, one iteration of the loop has at most one slice.
 
 Periodic work uses `Scheduler.ticker` or `Scheduler.next_round`, so that it wakes the process together.
+
+- After 0.2 ms of CPU time, a slice begins no further step. The loop then reads and answers requests for two
+  iterations, or until the jobs have earned 1 ms by the third rule.
+- All jobs share that slice, and take turns. So more jobs do not make a read wait longer, and a job with many
+  tasks does not crowd out another.
+- If requests keep the loop busy, jobs get a third of its time, so a handoff or expiry ends under any load. A
+  slice then lasts up to half as long as the requests before it, and at most 50 ms. Jobs also get the time
+  that requests leave unused.
+
+Long requests are jobs too: a Redis pipeline of more than 64 commands, a gRPC batch of more than 128 rows or
+512 KiB of results, a scan, an export and a TLS handshake. Short requests do not go through the scheduler.
+
+A short request can have a large reply, so an iteration of the loop is also bounded in bytes. After about 1
+MiB of replies, further unary calls, batches on clients' streams, replies of the Redis port, and callers of a
+shared row wait for the next iteration. Requests of other nodes do not, so the node is in time for them.
+
+A read can still wait for the following.
+
+- Another request that is atomic or travels as one message: a transaction, a Lua script, a client's batch of
+  up to 1,000 keys, or the part of a pipeline that another node forwards. A script holds the loop while its
+  commands make round trips to the interpreter's process. Those whose replies it discards travel together.
+- A large value, which is copied about twice when it is written, and twice when it is read. Its write may
+  evict 500 entries, or as many as it displaces if the store is far above its limit.
+- Deliveries to subscribers and watchers, up to 16 for each stream. As a job, they would fall behind the
+  publishers.
+- One step of a TLS handshake: 1 to 10 ms, depending on the certificate's key and on OpenSSL's key exchange.
+- A change of term, for two round trips and two disk syncs, if the read is strict, is of a collection, or may
+  load the value.
+- Work on a whole segment of the store, which has up to 1,280 entries. A segment that is written all the time
+  is split in one step. A full node that takes over another's keys searches whole segments for replicas that
+  it can evict.
+- Compaction, in steps of about 20 ms, while the process is well above `max_memory`. The memory limit then
+  comes before latency. A node that lends memory instead evicts and compacts ahead of requests near its
+  ceiling, for longer the nearer it is.
+- Work that is not divided: Python's garbage collection, building the ring after a change of members, and
+  applying a batch from another region.
 """
 
 from __future__ import annotations

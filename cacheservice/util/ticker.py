@@ -1,4 +1,14 @@
-"""Lets periodic work wake the process together. See docs/design/latency.md."""
+"""Lets periodic work wake the process together.
+
+Periodic work shares one timer. Heartbeats come every 250 ms, and a node looks for its own stalls every 100
+ms, both counted from the same moment. The tasks that deliver hints and range tombstones sleep until a
+heartbeat finds something undelivered. The keepalive checks of connections come up to a second early, so that
+as many as 16 share a wake-up.
+
+Upkeep, such as expiry and the memory limit, has a round every 50 ms. If neither the entries, the connections
+nor the term have changed for a second, it rests. It then has a round only at each full second, which is when
+entries expire. The first change ends the rest within 100 ms.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,22 @@
 A caller and a node that sleep between messages wake with cold caches, so a call costs as much as the code
 that it touches, and protobuf's objects would be a quarter of that. The numbers of a flat message have fixed
 positions, so compiled code only loads and stores them. The bytes are those that protobuf would write.
+
+Only a first attempt below 32 KiB is flat, and only a plain success, which may be a miss, gets a flat
+response. An error or a wait for a load is reported as for a batch, and a retry is a batch with the same
+request id. Calls that carry a trace are always batches. The Python client also sends any new batch of one row
+flat, such as a node's only key in a `get_many`.
+
+Nodes do the same among themselves, for one row or many. A `FlatPeerRequest` carries a block of packed entries
+to a replica, or rows to a primary: plain writes, unconditional deletions, increments, and reads without a
+lease. A message is written with protobuf if it has any other operation, a retry, a trace, values of 32 KiB on
+average, or a change that is compressed or bound for another region. No lone operation needs an asyncio task
+unless it has to be retried, and neither does a batch of small writes, or of reads of values, for one primary.
+A request leaves at once if both it and the request before it found their stream idle, so a burst still shares
+a message.
+
+For stubs, wire/flat.py also reads a `Get` that has only a key, and a `Set` that has only a key, a value,
+`ttl_seconds`, `stale_seconds`, `load_seconds` and a lease token. It writes their usual responses.
 """
 
 from __future__ import annotations

@@ -7,4 +7,14 @@ cached fact that the origin has no value.
 
 The key's primary grants a *lease*, the right to load and store the value, to one caller. The others get a
 *ticket*, a number by which the primary recognizes their wait in later reads (docs/design/loading.md).
+
+A client cannot tell the following.
+
+What a cancelled Python loader would have returned. Its thread's result is not its value: the code after the
+`await` may still filter it. Running that code would either delay the cancellation, or use the request's
+session after the request. Only `background=True` permits the latter.
+
+Whether a late value in Go or TypeScript is complete. It is discarded if the loader has used the context or
+signal that it was given, and otherwise stored. If all were discarded, a database that answers after the
+callers' deadline would never fill the cache.
 """

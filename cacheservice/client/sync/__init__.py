@@ -1,1 +1,1 @@
-"""Blocking client, which makes its calls on an event loop in a background thread."""
+"""Blocking client, which makes its calls in the calling thread, and has a background thread for the rest."""

@@ -9,6 +9,31 @@ Only if anything but a plain success arrives first, or nothing, does the router 
 An exception such as KeyboardInterrupt can end the leader at any point. Unless the leader was only waiting,
 the next one discards the router and its connections. It starts the unfinished calls again, and writes that
 were sent keep their request ids.
+
+The main thread has a multiplexer of its own, because signal handlers run there and may take any time. A
+signal handler or finalizer that interrupts a leader gets another multiplexer, which lasts until the leader's
+call ends.
+
+Calls outside batches (invalidations, messages, scans, waits for another process's load, and values over 1
+MiB) each take a connection from a pool.
+
+Nothing runs between calls. A node therefore closes a connection with an idle stream after some 15 seconds,
+and the next call opens a new one. A node that stops waits some 2 seconds for such a connection to close. The
+client fetches the topology at the end of a call: every 10 seconds, and within a second after a lost
+connection or a response with another ring epoch.
+
+An exception from a signal handler or a time limit has these effects, depending on when it comes.
+
+- While the thread waits: its call is cancelled, as a task's would be.
+- While the leader runs the core: the next leader discards the core and its connections, and starts the
+  unfinished calls again. Writes keep their request ids, so they take effect once. Another thread's `set_many`
+  or `delete_many` raises `OutcomeUnknown`, and a lease in a lost response expires within a second.
+- In a codec or a socket call: it is not taken for their error, because its traceback has the handler's frame.
+  An exception that another thread injects has none, and must not derive from `Exception`.
+- During a pop: the thread first waits for the response, and pushes the elements back.
+- During the read of a `get_or_load`: a lease that it was granted is not renewed, and expires within a second.
+- Later in a `get_or_load`: the lease is released, even if the application keeps the exception and its
+  traceback.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The contents of a large collection: two trees, which change by deltas. See docs/design/collections.md.
+"""The contents of a large collection: two trees, which change by deltas.
 
 Every state has a *revision*, a hash of the deltas that led to it, so equal revisions have equal contents.
 The entry holds only a summary. Followed by deltas, the same summary is a write for replicas and files:
@@ -11,6 +11,24 @@ The entry holds only a summary. Followed by deltas, the same summary is a write 
               tree uint8, start uint32, stop uint32, size uint32, and that many bytes of rows
 
 A node that has any revision of such a chain applies the rest of it.
+
+A list and a set have one tree. A hash has its fields in the first, and the expiring ones by time in the
+second. A sorted set has its scores by member in the first, and its members by score in the second.
+
+Replicas and journals get the summary and the deltas, about 200 bytes for a changed score. A receiver applies
+those that follow a revision that it has. If it has no such revision, it changes nothing and responds
+`NO_BASE`. It checks all bases of a transaction before it applies any write. `RENAME` and `COPY` name the
+source key as their base, and send no rows.
+
+A long run of new rows is divided into leaves first, and the delta refers to these. So does the change for the
+replicas, which is joined one frame at a time. The primary thus holds a write twice: as the request, and in
+the tree. Short, scattered rows and the members of a sorted set need a third copy. A replica copies the rows
+straight from the message into its leaves. From 4 MiB on, a message is freed before it is executed, a
+forwarded write is serialised field by field, and the journal compresses and writes it in steps.
+
+Each node keeps up to 8 MiB of its latest deltas in a backlog. A replica that has missed some, or got them in
+the wrong order, is sent only those. One that is ahead of a new primary undoes the writes that were never
+acknowledged.
 """
 
 from __future__ import annotations

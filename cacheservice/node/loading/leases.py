@@ -21,6 +21,10 @@ docs/design/loading.md gives the reasons for these rules:
 3. When a load is overdue, one more may begin. The first value wins.
 
 A load that is due may still be *queued*, for a permit at its origin (origins.py), or by load_limits.py.
+
+A protected Redis `SET` has no token. For `lease_seconds` after it has taken a key over, a primary assumes
+that such a write's load may have begun that long ago. If a settle window was open since then, the value is
+cached only until that ends, and not at all if it has ended.
 """
 
 from __future__ import annotations

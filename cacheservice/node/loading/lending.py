@@ -1,7 +1,15 @@
 """Moves an origin's permits to the nodes that need them. loading/permits.py has the rules.
 
-The lender is the primary of the origin's name. A node that does not respond in time is *silent*, and so is
-one of a build without lending. Both sides then assume the fixed share of the node that would have borrowed.
+The lender is the primary of the origin's name. A node that does not respond in time is *silent*. Both
+sides then assume the fixed share of the node that would have borrowed.
+
+A primary that lacks a permit asks the lender before it executes the read, so no caller is refused while the
+origin has room. In each term, the lender first asks all members what they hold, so it needs no state of its
+own. A node is silent after half of `replication_timeout_seconds`, and its fixed share is its part of the
+limit, by weight.
+
+With a share of 1/4, a node may load for a quarter of the time, and rests in between. It can save up half a
+second of loading, and rests for at most ten seconds. The same holds for a client's share in an outage.
 """
 
 from __future__ import annotations

@@ -4,6 +4,17 @@ A topic whose primary changes accepts no message until all nodes have taken thre
 announces a step to the others, and waits for theirs. The new primary continues the old one's sequence
 numbers, by which subscribers detect gaps. So if the nodes give up waiting, messages may be lost, but never
 silently.
+
+1. It has the new ring, and has paused the topics that move.
+2. It has delivered their last messages, and has passed their numbers on to the new primaries, which continue
+   them.
+3. The new primaries have confirmed its subscriptions.
+
+A further change of the ring repeats the steps. After three seconds a node stops waiting. A primary that has
+not got a topic's numbers by then begins a new epoch, which subscribers see as a gap.
+
+A pattern is subscribed at every node. One that joins publishes nothing before the third step, and one that
+drains marks the end of its messages in the second.
 """
 
 from __future__ import annotations

@@ -2,7 +2,11 @@
 
 The node stages the parts, and an ordinary change then makes them an entry. Meanwhile it is told that the key
 is absent, so that writes need not wait. Writes do wait if the node is in sync, and either has an older
-revision, or the key is journaled, strict or never evicted. See docs/design/collections.md.
+revision, or the key is journaled, strict or never evicted.
+
+Parts have 128 KiB, and travel at `handoff_rate`. Each also has the deltas for the rows that were sent before,
+so a copy ends however often the collection is written. Staged parts count towards the receiver's memory
+limit.
 """
 
 from __future__ import annotations

@@ -7,6 +7,18 @@
 
 "Had applied" means that the acknowledgement was here before the value was read, by this node's clock. A value
 that fails rule 2 or 3 is refused. Its sender reads it again later, when it has applied what it lacked.
+
+The rank is the version in the region that wrote a value, and then that region's name. A load or touch ranks
+just above the last write that its region knew, because its value may be old. Wall clocks therefore decide
+only between two concurrent writes, or two concurrent loads or touches.
+
+Each response carries the monotonic clocks of the primaries that took part. From these, the sender computes a
+lower bound of the time, on each receiver's clock, at which it read the values. It had applied a record if its
+acknowledgement arrived before that time.
+
+Acknowledged records linger for ten seconds. When a node forgets a record, or a term begins, it raises its
+horizon, and refuses all values that were read earlier. So no delayed message can bring a value back, and
+nothing depends on tombstones.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Pulls the entries of `copy` namespaces from other regions: into a new cluster, and after a gap."""
+"""Pulls the entries of `copy` namespaces from other regions: into a new cluster, and after a gap.
+
+A newly founded cluster pulls the entries of `copy` namespaces from each other region, the hottest first,
+within `region_warm_bytes_per_second`. So do a cluster that has lost holders, and both ends of a gap. A pulled
+entry obeys rule 3, replaces no entry and evicts none.
+"""
 
 from __future__ import annotations
 

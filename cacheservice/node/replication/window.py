@@ -9,6 +9,24 @@ value run about eight at a time. Reads and small writes of other keys may begin 
 Only that choice, in `may_overtake`, rests on an estimate.
 
 Replicas never wait for a window, so the windows of two nodes cannot wait for each other.
+
+The window is an eighth of `max_buffer_memory`, and at most 8 MiB.
+
+- Writes wait while their primary has a window of entries and results that replicas have not confirmed. The
+  values of plain writes do not count, because they were counted as requests. Applications take turns. Reads
+  and small writes go first, unless their application has an operation waiting on the same key.
+- A transaction or script is not divided. It can exceed the window by up to `max_message_bytes`, and later
+  ones wait that much longer. The command that would go beyond that fails as it runs.
+- Nor is a batch with pops or large results. Its operations beyond `max_message_bytes` get `ANSWER_TOO_LARGE`,
+  and were not executed.
+- Pops of plain stubs wait at the node that was called, while about 2 MiB of their results are on the way from
+  the same primary.
+- Large reads from other nodes arrive a window at a time, and one after the other. Keys that are together are
+  still read as one snapshot, for which they count as read again.
+
+Work waits until one second before its deadline, or for half of its time if that is longer. Then it fails with
+`OVERLOADED`, and was not executed. A transaction that waits as long for its turn among slow ones fails with
+`DEADLINE_EXCEEDED`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,25 @@
 """Collects the lone operations of one turn of the event loop, so that they share a commit or a message.
 
-Only operations that would wait for the same nodes share a batch; see docs/design/batching.md.
+Only operations that would wait for the same nodes share a batch.
+
+Writes of this node's keys form a group for each list of replicas. Idempotent writes, writes with a request id
+and plain reads of other keys form one for each primary.
+
+A group has one application, and deadlines within 3 % of its first call's. The earliest applies to what is
+shared. Each call gets its own result and entry in the slow log, and is retried alone if the attempt fails.
+All groups begin early at 128 calls or 192 KiB. Any other operation on a key first begins that key's group,
+which keeps their order.
+
+A node holds calls only while it awaits another node's response, or if it held several the last time. So a
+single caller is not delayed. Batches, collections, transactions, reads with a lease, traced calls, values
+from 32 KiB, and keys that are strict or wait for the disk are never held. They still share messages between
+nodes. Strict keys are forwarded in messages of their own, and so are keys that wait for the disk.
+
+A silent replica delays only the commits that need it. But a message has one response, so writes that are
+forwarded together wait for the slowest of their replicas. Forwarded reads travel in separate messages. An
+application's next operations for that primary leave once its earlier messages have been answered, or after 50
+ms. Reads do not wait for writes in this way, unless they, or reads batched with them, would overtake a
+waiting operation on the same key.
 """
 
 from __future__ import annotations

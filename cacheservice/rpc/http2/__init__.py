@@ -5,4 +5,6 @@ package passes a message from the socket to its receiver within one callback. Th
 implementation. A "turn" is one iteration of the event loop.
 
 The layers, from the bottom: frames, connection, protocol, then channel and server.
+
+gRPC's interoperability tests and h2spec check it; see tests/e2e/rpc.
 """

@@ -1,4 +1,22 @@
-"""Estimates the holes that entries and connections leave in the heap, and returns them to the system."""
+"""Estimates the holes that entries and connections leave in the heap, and returns them to the system.
+
+An eviction seldom frees a page of memory. It leaves a hole among other entries, which a large value cannot
+use. So the limit falls only in small steps. New entries can fill the holes that expiry or an invalidation
+leaves. So the node acts only if the holes reduce the loan, and are larger than the room that is left for new
+entries by 1/32 of the entries' memory. Near the ceiling, which pod_limiter.py describes, that room does not
+count. The limit then stays as it is while the node returns the holes to the system:
+
+1. The node returns the pages that are free already. If writes of mixed sizes keep taking them again, it
+   leaves them up to an eighth of the entries' memory, which saves page faults.
+2. It evacuates 1/32 of the heap: it copies the entries there into the holes elsewhere, and returns the
+   emptied pages. It repeats this while that helps. Entries above 32 KiB need no move, and large collections
+   cannot be moved. Nor can objects below 480 bytes, which Python keeps in pools of its own. So a node that
+   lends pads the table's pages of very small entries to that size, if they have at least half of it.
+3. If holes remain, it copies all segments, which closes the gaps in their tables, and evacuates again. The
+   limit may fall during that copy.
+
+To limit fragmentation, glibc is configured to use a single heap, and to map values above 256 KiB separately.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,20 @@
 Memory has four separate budgets: max_memory, which the `MemoryAccount` divides, requests and responses in
 flight, connections, and the program (SLACK_BYTES). `MemoryLimiter` keeps them apart on a node without a loan.
 With one, evictable entries get what the others leave unused; see pod_limiter.py.
+
+If `max_memory` is set by hand, or no namespace evicts, the node lends nothing and has no ceiling. It measures
+its process after each 1 % of `max_memory` written, and leaves out the buffers, the connections and 64 MiB:
+
+What it does depends on the size of the process, as a multiple of max_memory.
+
+- Above 1.05: it returns free pages to the system, and copies all segments.
+- Above 1.07: it deducts three times the excess from the evictable entries, at most 12 % of `max_memory`.
+- Above 1.11: it deducts more after each 4 % of `max_memory` written, until the process shrinks. It copies
+  segments in steps of about 20 ms, for which requests wait.
+
+In the last case, entries give up a quarter of `max_memory` on trial, and beyond that three bytes for each
+byte by which the process has shrunk. They give up nothing if the excess is larger than all namespaces that
+evict.
 """
 
 from __future__ import annotations

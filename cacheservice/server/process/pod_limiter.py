@@ -1,4 +1,37 @@
-"""Lends evictable entries what the measured process leaves of its pod (docs/design/storage.md, "Memory")."""
+"""Lends evictable entries what the measured process leaves of its pod.
+
+The size of the process sets the limit of the evictable entries in a pod. They get their part of `max_memory`,
+and four times the amount by which the process is below its target. The target is the pod's limit less its
+reserves. This is a proportional controller, and with that gain, a fifth of the unused memory stays free
+beside the reserves. An integral term would empty the store if evictions freed no memory.
+
+The work of defragmenter.py is upkeep, which has a third of a busy node's time. A flood of large values can be
+faster, so the process also has a *ceiling*: the pod's limit less the reserves for buffers, their copies and
+scripts, and less what else the pod holds. Across the last 1/32 of `max_memory` below it (at least 8 MiB), the
+limit falls to 5 % of the entries' part, and the node does the same work ahead of requests: for 0.2 ms at a
+time at the start of that zone, for 7 ms in its middle, for a quarter of a second at the ceiling, and for
+seconds above it. While it is written to, it compares itself with the ceiling every 10 ms.
+
+Once a second, the node reads from its control group (cgroup) what else the kernel charges to the pod: other
+processes, dirty pages, and socket buffers, which only version 2 counts. Clean page cache does not count. To
+keep the kernel within its reserve, a snapshot is synced every 16 MiB, and a socket takes only 128 KiB that it
+cannot send yet. The receive buffer of a client's socket is fixed at 128 KiB too. Linux would enlarge it to
+several megabytes, and charge that to the pod even beyond its limit. Receive buffers can fill faster than
+evictions return memory, so the node lends less when many clients are connected. Once the loan is zero, it
+sets nothing more aside for them.
+
+In these cases, the loan differs.
+
+- No control group with the pod's limit can be read: it assumes that the kernel and the copies take a tenth.
+- Several workers: it is bounded by each one's part of the limit, and by its part of what is free.
+- Another process fills the control group: it ends. The ceiling falls only as the process shrinks, and not
+  below 1.11 times `max_memory` with the program and its connections, so that a neighbour cannot empty the
+  cache.
+- Other files fill the volume: it shrinks to what the rest of it can snapshot, within 20 seconds.
+- A node starts: it is granted before the restore, so that the node has room for all that it held. It is never
+  more than could fit below the target.
+- Nodes have different loans: it concerns only evictable entries, of which the coldest then have one copy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Follows the changes on all nodes, and knows whether it may be missing any."""
+"""Follows the changes on all nodes, and knows whether it may be missing any.
+
+A near cache that reads from primaries needs only heartbeats, and a node has one feed of that kind. A near
+cache that calls any node, or a Redis client, needs every change and expiry under its prefixes. A node has one
+such feed for each application and list of prefixes, however many clients share it. An invalidation that
+removes over 1,000 of its keys on a node drops all copies. Each feed takes one of the 1,000 watches of every
+node.
+"""
 
 from __future__ import annotations
 

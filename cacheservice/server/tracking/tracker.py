@@ -1,4 +1,4 @@
-"""Remembers who has read a key, and reports its next change to them. See docs/design/tracking.md."""
+"""Remembers who has read a key, and reports its next change to them."""
 
 from __future__ import annotations
 
