@@ -93,12 +93,12 @@ class Race:
 
     async def _replay(self, probe: str, committed: float) -> None:
         await asyncio.sleep(LAG_SECONDS)
-        while await self._standby.read([probe]) != {probe: NEW}:  # noqa: ASYNC110
+        while await self._standby.read([probe]) != {probe: NEW}:
             await asyncio.sleep(0.1)
         self.longest_lag = max(self.longest_lag, time.monotonic() - committed)
 
     async def _invalidation(self, probe: str, committed: float) -> None:
-        while await self._cache.get(probe):  # noqa: ASYNC110
+        while await self._cache.get(probe):
             await asyncio.sleep(0.1)
         self.longest_invalidation = max(self.longest_invalidation, time.monotonic() - committed)
 
