@@ -9,7 +9,7 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from cacheservice.client.loading.decorator import CallKeys
+from cacheservice.client.loading.call_keys import CallKeys
 from cacheservice.client.spelling import bounded_tag
 from cacheservice.contrib.grpc import CachePolicy, InvalidationPolicy
 from cacheservice.contrib.grpc.policies import CachedMethod, Policy, methods_of

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.client.loading.decorator import CallKeys
+from cacheservice.client.loading.call_keys import CallKeys
 from cacheservice.client.spelling import MAX_SPELLED_BYTES
 from cacheservice.client.values.keys import checked_key
 from clients.conformance.responses import keys_pb2

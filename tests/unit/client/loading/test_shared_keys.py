@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from cacheservice.client import Client, key_templates
 from cacheservice.client.key_templates import TEMPLATES
 from cacheservice.client.loading import closures
+from cacheservice.client.loading.call_keys import CallKeys
 from cacheservice.client.loading.closures import Closure
-from cacheservice.client.loading.decorator import CallKeys
 from cacheservice.errors import OriginBusy
 from tests.documents import ROOT
 from tests.unit.client.conftest import Connect, Start
