@@ -6,7 +6,6 @@ the key and the pickle. `pickle.loads` ignores what follows a pickle, so older r
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import pickle
 from collections import OrderedDict
@@ -114,21 +113,17 @@ _recent: Final = _Recent()
 
 
 def _mac(secret: str | bytes, key: str, data: bytes) -> bytes:
-    """HMAC-SHA-256 (RFC 2104), truncated. Copying the two keyed states is several times as fast as `hmac`."""
-    inner, outer = _keyed_states(secret)
-    inner, outer, name = inner.copy(), outer.copy(), key.encode(errors="surrogatepass")
-    inner.update(b"%d:%b" % (len(name), name))
-    inner.update(data)
-    outer.update(inner.digest())
-    digest: bytes = outer.digest()
-    return digest[:_MAC_BYTES]
+    """HMAC-SHA-256 (RFC 2104), truncated."""
+    mac, name = _keyed(secret).copy(), key.encode(errors="surrogatepass")
+    mac.update(b"%d:%b" % (len(name), name))
+    mac.update(data)
+    return mac.digest()[:_MAC_BYTES]
 
 
 @lru_cache(64)
-def _keyed_states(secret: str | bytes) -> tuple[Any, Any]:
+def _keyed(secret: str | bytes) -> hmac.HMAC:
     material = secret if isinstance(secret, bytes) else secret.encode(errors="surrogatepass")
-    key = hmac.digest(material, b"cacheservice.contrib.pickles", "sha256").ljust(64, b"\0")
-    return hashlib.sha256(bytes(b ^ 0x36 for b in key)), hashlib.sha256(bytes(b ^ 0x5C for b in key))
+    return hmac.new(hmac.digest(material, b"cacheservice.contrib.pickles", "sha256"), digestmod="sha256")
 
 
 class Format(Enum):
