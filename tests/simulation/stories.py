@@ -13,7 +13,7 @@ from typing import Any
 from unittest.mock import patch
 
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
-from cacheservice.node.replication.repair import HintedHandoff
+from cacheservice.node.rebalancing.hinted_handoff import HintedHandoff
 from cacheservice.node.succession import flushes
 from tests.simulation.full_memory import FullMemory, full_namespaces, full_shares
 from tests.simulation.history import (

@@ -12,7 +12,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Get, Set
 from cacheservice.node.rebalancing.handoff import Handoff
-from cacheservice.node.replication.repair import HintedHandoff
+from cacheservice.node.rebalancing.hinted_handoff import HintedHandoff
 from tests.simulation.scenarios import call, isolate, key_of, simulate, until
 from tests.simulation.virtual_time import run
 from tests.simulation.world import World

@@ -14,7 +14,7 @@ import pytest
 
 from cacheservice.node.cluster.messages import Progress
 from cacheservice.node.operations import Set, Touch
-from cacheservice.node.replication.given_up_writes import LISTING_MS
+from cacheservice.node.returning.given_up_writes import LISTING_MS
 from cacheservice.util.steps import chunks
 from tests.simulation.absences import ENTRIES, ITEMS, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation

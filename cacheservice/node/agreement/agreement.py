@@ -46,8 +46,8 @@ from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.timeouts import INFINITE_MS, READ_LEASE_MS
 from cacheservice.node.cluster.transport import Transport
 from cacheservice.node.namespaces import Namespaces
+from cacheservice.node.returning.given_up import may_end_listing
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.succession.given_up import may_end_listing
 from cacheservice.node.succession.lagging import may_advance
 from cacheservice.node.succession.noeviction import has_copied
 from cacheservice.node.tasks import Tasks

@@ -28,7 +28,7 @@ from cacheservice.node.namespaces import Guarantee, Namespaces
 from cacheservice.node.rebalancing.in_flight import InFlight
 from cacheservice.node.rebalancing.plan import add_by_primary
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, TIMEOUT_MS
-from cacheservice.node.replication.given_up_writes import GivenUpWrites
+from cacheservice.node.returning.given_up_writes import GivenUpWrites
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Store

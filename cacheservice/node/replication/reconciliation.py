@@ -31,7 +31,7 @@ write of the new key, and an edit of the old one. The entries that a winning min
 counters and locks that it has begun anew.
 
 A node that was given up with the last copies of some keys offers them in the same way, whether it has served
-meanwhile or not. They count if the others have not written the keys since; see succession/given_up.py.
+meanwhile or not. They count if the others have not written the keys since; see returning/given_up.py.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.plan import ENTRY_BYTES, MAX_BATCH_KEYS, batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS, Transfer
 from cacheservice.node.replication.forked_writes import ForkedWrite, ForkedWrites, SavedWrites, saved_writes
-from cacheservice.node.replication.given_up_writes import GivenUpWrites
 from cacheservice.node.replication.written_keys import WrittenKeys
+from cacheservice.node.returning.given_up_writes import GivenUpWrites
 from cacheservice.node.shard import large, merging, room
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard

@@ -28,10 +28,10 @@ from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.survivors import Survivors
 from cacheservice.node.replication.forked_writes import ForkedWrites
-from cacheservice.node.replication.given_up_writes import GivenUpWrites
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.replication.takeover import Acks, Takeover
 from cacheservice.node.replication.window import Window
+from cacheservice.node.returning.given_up_writes import GivenUpWrites
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard

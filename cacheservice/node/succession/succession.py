@@ -63,6 +63,7 @@ from cacheservice.node.cluster.configuration import (
 )
 from cacheservice.node.cluster.messages import Progress, Status
 from cacheservice.node.namespaces import Guarantee
+from cacheservice.node.returning.given_up import next_given_up, next_successors
 from cacheservice.node.succession import noeviction
 from cacheservice.node.succession.delayed_rebalancing import (
     after_handoff,
@@ -73,7 +74,6 @@ from cacheservice.node.succession.delayed_rebalancing import (
     without_absent_nodes,
 )
 from cacheservice.node.succession.flushes import next_flushes
-from cacheservice.node.succession.given_up import next_given_up, next_successors
 from cacheservice.node.succession.lagging import (
     are_missed_keys_listed,
     has_handed_off,

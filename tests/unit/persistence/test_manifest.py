@@ -11,8 +11,8 @@ import pytest
 
 from cacheservice.node.changes import Change
 from cacheservice.node.cluster.configuration import Configuration, GivenUp
-from cacheservice.node.cluster.fingerprints import FINGERPRINT_BYTES, MAX_FINGERPRINTS
 from cacheservice.node.cluster.messages import Vote
+from cacheservice.node.returning.fingerprints import FINGERPRINT_BYTES, MAX_FINGERPRINTS
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.persistence.manifest import MANIFEST_FILES, ManifestFile

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 from cacheservice.errors import NotReady
+from cacheservice.node.changes import Change
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.rebalancing.missed_keys import MissedKeys
+from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.rebalancing.plan import batches
 from cacheservice.node.rebalancing.transfer import TIMEOUT_MS
-from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.shard import Shard
 from cacheservice.util.scheduler import Scheduler
@@ -35,15 +37,19 @@ class HintedHandoff:
         scheduler: Scheduler,
         transport: Transport,
         ownership: Ownership,
-        replicator: Replicator,
+        hints: PendingHints,
+        missed: MissedKeys,
+        replicate: Callable[[Sequence[Change], int], Awaitable[Sequence[object]]],
     ) -> None:
+        """`replicate` sends changes to their replicas within a timeout, and yields an int for each success."""
         self._node_id = node_id
         self._shard = shard
         self._scheduler = scheduler
         self._transport = transport
         self._ownership = ownership
-        self._replicator = replicator
-        self._hints = replicator.hints
+        self._hints = hints
+        self._missed = missed
+        self._send = replicate
 
     async def deliver(self) -> None:
         """Delivers the hints of the nodes that are not excluded, and the missed keys, until the term ends.
@@ -51,7 +57,7 @@ class HintedHandoff:
         The nodes take turns, so that one with few hints does not wait for another's. What fails is kept.
         """
         term, current = self._ownership.term, self._ownership.configuration
-        missed, excluded = self._replicator.missed, current.lagging - current.members
+        missed, excluded = self._missed, current.lagging - current.members
         # A replica stores a message in one step, so it must be small.
         turns: dict[frozenset[str], Iterator[list[str]]] = {}
         failed: set[frozenset[str]] = set()
@@ -101,7 +107,7 @@ class HintedHandoff:
         batch, size = next(batches(map(partial(merging.full_state_of, self._shard), keys)))
         sent, hints = keys[: len(batch)], self._hints
         hints.remove(recipients, sent)
-        acks = await self._replicator.replicate(batch, timeout_for_size_ms(TIMEOUT_MS, size))
+        acks = await self._send(batch, timeout_for_size_ms(TIMEOUT_MS, size))
         failed = (key for key, ack in zip(sent, acks, strict=True) if not isinstance(ack, int))
         # Those are hinted again, unless a replica has refused them for lack of room.
         return [] if any(hints.has(hints.concerned(key), key) for key in failed) else sent

@@ -2,7 +2,7 @@
 
 A node may pause while it has the only up-to-date copies of some volatile keys, as during another's restart.
 The members give it up after some seconds, and serve these keys as if they were lost. From that term on, they
-list which of them they write (replication/given_up_writes.py). When the node returns, it offers its entries,
+list which of them they write (given_up_writes.py). When the node returns, it offers its entries,
 and the primaries take those whose keys are not listed. It may have stopped in order meanwhile. The rules:
 
 1. The list is part of the configuration. Each participant adds its own writes with its promise, after it has
@@ -21,7 +21,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from cacheservice.node.cluster import fingerprints
 from cacheservice.node.cluster.configuration import (
     MAX_GIVEN_UP,
     Configuration,
@@ -30,6 +29,7 @@ from cacheservice.node.cluster.configuration import (
     count_domains,
 )
 from cacheservice.node.cluster.messages import Progress, Status
+from cacheservice.node.returning import fingerprints
 from cacheservice.ring import shared_ring
 
 

@@ -1,4 +1,4 @@
-"""Lists the keys that this node writes while their last holders are given up; see succession/given_up.py.
+"""Lists the keys that this node writes while their last holders are given up; see returning/given_up.py.
 
 An operation that finds no entry is listed too, because it might have changed the one that returns. A scan
 lists its whole namespace, because its caller may delete what it has found, and rely on the rest being gone.
@@ -12,11 +12,11 @@ from typing import Final
 
 from cacheservice.clock import LOGICAL_BITS, Clock
 from cacheservice.node.changes import Change
-from cacheservice.node.cluster import fingerprints
 from cacheservice.node.cluster.configuration import GivenUp
-from cacheservice.node.cluster.fingerprints import MAX_FINGERPRINTS, fingerprint_of, wildcard_of
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets
+from cacheservice.node.returning import fingerprints
+from cacheservice.node.returning.fingerprints import MAX_FINGERPRINTS, fingerprint_of, wildcard_of
 from cacheservice.node.shard.shard import Shard
 
 LISTING_MS: Final = 600_000

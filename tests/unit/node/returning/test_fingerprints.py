@@ -3,7 +3,14 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.node.cluster.fingerprints import bounded, fingerprint_of, has, packed, unpacked, wildcard_of
+from cacheservice.node.returning.fingerprints import (
+    bounded,
+    fingerprint_of,
+    has,
+    packed,
+    unpacked,
+    wildcard_of,
+)
 
 KEYS = st.builds("{}{}".format, st.sampled_from(["", "a:", "b:", "c:"]), st.integers(0, 50))
 
