@@ -41,7 +41,7 @@ class HintedHandoff:
         missed: MissedKeys,
         replicate: Callable[[Sequence[Change], int], Awaitable[Sequence[object]]],
     ) -> None:
-        """`replicate` sends changes to their replicas within a timeout, and yields an int for each success."""
+        """`replicate` sends changes to their replicas within a timeout. Each success is an int."""
         self._node_id = node_id
         self._shard = shard
         self._scheduler = scheduler
