@@ -1,7 +1,53 @@
-"""Readers and writers for snapshots and journals; docs/reference/file-formats.md specifies them.
+"""Readers and writers for snapshots and journals.
 
-A snapshot is a version line, compressed blocks and a footer. A journal is a version line and appended
-records, each with a checksum that reveals a torn write. All functions block, and must run in a worker thread.
+A node's folder has the files NUMBER.snapshot and NUMBER.journal, which are specified here, a manifest
+(manifest.py) and the write-intent log (intent_log.py). Backups have a format of their own (tools/backups.py).
+Sizes and checksums have their least significant byte first, and the numbers in the tables of rows below their
+most significant.
+
+A *snapshot* consists of:
+
+1. The line "cacheservice snapshot 4". The number is FORMAT.
+2. Blocks, each a frame of zstandard (RFC 8878).
+3. The `Footer` as JSON, which lists the blocks. A reader ignores fields that it does not know.
+4. The footer's size and its XXH3 checksum, 8 bytes each, and the word "complete".
+
+A *block* holds rows, each a text and its data. It has the number of rows, the size of all texts in bytes, the
+length of each text in characters, and the length of each row's data in bytes, as 4 bytes each. All texts
+follow in UTF-8, and then all data. By the kind of block, a row is:
+
+    fences      a tag, or a prefix with any filter; its `RangeKind` (1 byte), and the version up to which
+                entries are invalid (8 bytes)
+    tombstones  a key; the version of its deletion (8 bytes)
+    entries     a key; its packed entry (store/entry.py)
+    parts       a key; deltas that build a large collection (node/collections/large.py), before the entry
+                that names its revision
+
+The footer has further blocks, in base64:
+
+    hours       a key; how often it was read (8 bytes)
+    writes      a key; its version before the first write, the time of that write, whether (1 byte) and
+                when it was last replaced or deleted (8 bytes each), and the number of its group of linked
+                keys or 0 (4 bytes)
+
+A *journal* has the changes since the snapshot of its number was begun, or since a process was started. Its
+first line is that of a snapshot, with "journal" in place of "snapshot". Each record after it has the size of
+its data (4 bytes), its kind (1 byte), a checksum of both (8 bytes), and the data. The last record may be
+incomplete after a crash. The kinds are:
+
+    5     the first record, as JSON: cluster and node, the time by both clocks, and the folder's clock
+    7     the start of a commit: the node's monotonic clock, as decimal digits in a zstandard frame
+    8     the number of a commit's blocks, encoded like the clock, if it has several and includes a
+          transaction on several keys. They are restored only if all are complete
+    0     a block of fences
+    1     a block of keys that the node has dropped ("let go"), with the versions of their entries
+    2-4   a block of tombstones, entries or parts
+    6     a block of entries that replace even a higher version
+
+In a journal, the entry of a large collection has the deltas since the previous commit. If their base is in no
+earlier record or snapshot, the collection is left out. A file with a fence of an unknown kind is unusable.
+
+All functions block, and must run in a worker thread.
 """
 
 from __future__ import annotations

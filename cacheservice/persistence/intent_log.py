@@ -11,6 +11,15 @@ Until its next snapshot, a node counts *all* entries as changed
 - if it has restarted while the cluster went on;
 - after a handoff, if it has evicted entries since the snapshot, because a handoff compares only the entries
   in memory.
+
+The file `intents` has a header of 80 bytes: the line "cacheservice intents 1", the boot id or "closed", the
+number of the snapshot that it continues, and the file's size. A section for the journal and one for the
+snapshot follow. Each has two sets of changes, and a byte that selects one. A set is a list of range
+tombstones and a Bloom filter of keys, or says that all keys, or all but the `noeviction` ones, have changed
+(node/shard/disk/intents.py). A range tombstone of an unknown kind makes all entries without `journal =
+"write"` count as changed.
+
+If the file is truncated while it is mapped, or a copy-on-write volume fills up, the process gets SIGBUS.
 """
 
 from __future__ import annotations
@@ -70,7 +79,7 @@ _CLOSED: Final = b"closed".ljust(40)
 
 
 class _Content:
-    """The parts of a log; see docs/reference/file-formats.md."""
+    """The parts of a log."""
 
     def __init__(self, data: bytearray | mmap.mmap) -> None:
         self.data, view = data, memoryview(data)

@@ -4,6 +4,11 @@
 names of the files that it needs. Each takes 1 MiB from the start. They are overwritten in place, which works
 on a full volume unless its file system copies on write. If a needed file is missing or from elsewhere, the
 node does not count as up to date.
+
+The files manifest.1 and manifest.2 are copies, which are overwritten in place, one after the other. Each has
+three lines: "cacheservice manifest 2", the XXH3 checksum (64 bits) of the third line as 16 hexadecimal
+digits, and the `Manifest` as JSON, with bytes in base64. What follows is padding up to RESERVED_BYTES, and is
+ignored. The first copy with a valid checksum counts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Schedules and writes snapshots while the node serves. `Snapshots` is the entry point of this package."""
+"""Schedules and writes snapshots while the node serves. `Snapshots` is the entry point of this package.
+
+A snapshot also begins 30 seconds after the last handoff. Without a journal, a crash of all nodes before it
+loses the entries that have moved. The periodic one is skipped if no entry has changed since the last that
+this process wrote. Reads are no change, so after a crash the order of eviction is as old as that snapshot.
+"""
 
 from __future__ import annotations
 

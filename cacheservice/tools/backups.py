@@ -326,7 +326,19 @@ def _is_expired_hash(packed: bytes, wall_ms: int) -> bool:
         return False
 
 
-# File format: a version line, a header, pages of entries, and a footer (see docs/operations/backup.md).
+# File format: the line "cacheservice backup 3" is followed by records. Each has the size of its data
+# (4 bytes), its kind (1 byte), a time in milliseconds since 1970 (8 bytes) and a checksum (8 bytes), least
+# significant byte first, and then the data as a frame of zstandard. The checksum (XXH3) covers the record and
+# the checksum before it. The kinds are:
+#
+#     0  the first record: the `Header` as JSON
+#     1  a `ScanResponse` of driver.proto, whose times to live count from the record's time
+#     2  the last record: JSON with the number of `entries`
+#
+# A large collection takes consecutive records, each with one entry that has a `piece`. It counts from a piece
+# whose `first_element` is 0 to the `last` one. Pieces without a last one are ignored: the backup had to begin
+# that key again.
+#
 # The classes below use blocking I/O.
 
 
