@@ -33,6 +33,7 @@ TYPE_NAMES: Final = {
 }
 """Redis's name for each `Keyspace.kind`."""
 NOT_ATOMIC: Final = "Atomic only for keys with one hash tag, or colocated ones."
+_IN_STEPS: Final = f"{NOT_ATOMIC} Otherwise tagged entries and strict keys are refused."
 ONE_TAG: Final = "The keys must have one hash tag, or be colocated."
 RESTORING: Final = "LOADING keys cannot be listed while a node reads its snapshot; try again later"
 NO_SUCH_KEY: Final = "ERR no such key"
@@ -64,7 +65,7 @@ def type_(db: Database, args: list[bytes]) -> Reply:
     return Status(TYPE_NAMES[db.kind(args[1])])
 
 
-@command("rename", 3, reads=FIRST, writes=ALL, differences=NOT_ATOMIC)
+@command("rename", 3, reads=FIRST, writes=ALL, differences=_IN_STEPS)
 @command("renamenx", 3, reads=FIRST, writes=ALL, differences=ONE_TAG)
 def rename(db: Database, args: list[bytes]) -> Reply:
     entry, replaces = db.keyspace.dump(db.sought(args[1])), args[0].lower() == b"rename"
@@ -78,7 +79,7 @@ def rename(db: Database, args: list[bytes]) -> Reply:
     return OK if replaces else 1
 
 
-@command("copy", -3, reads=FIRST, writes=slice(2, 3), differences=f"{NOT_ATOMIC} No other `DB`.")
+@command("copy", -3, reads=FIRST, writes=slice(2, 3), differences=f"{_IN_STEPS} No other `DB`.")
 def copy(db: Database, args: list[bytes]) -> Reply:
     replaces = copy_replaces(args, db.number)
     if args[1] == args[2]:

@@ -1,6 +1,10 @@
 """One client of the Redis port: parses its commands, executes them in order, and applies backpressure.
 
 Consecutive commands on keys run together, as a `Window`. Any other command runs alone.
+
+After a pause that was long enough for the node to be replaced, it begins no more commands from connections
+that are closed by then, even if only for sending: their clients may have timed out, and written since. That
+needs Linux, and a close can go unnoticed behind a pipeline of more than about 100 KiB.
 """
 
 from __future__ import annotations

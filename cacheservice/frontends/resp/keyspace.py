@@ -22,9 +22,14 @@ from cacheservice.v1.cache_pb2 import ScanRequest
 
 _ANY = Glob(b"*")
 _NAMES_PER_STEP = 64
+_LOADING = "Answers `LOADING` while a node restores its snapshot in the background."
 
 
-@command("scan", -2, "`COUNT` is a hint, kept between 100 and 1,000. Starts over if the cluster changes.")
+@command(
+    "scan",
+    -2,
+    f"`COUNT` is a hint, kept between 100 and 1,000. Starts over if the cluster changes. {_LOADING}",
+)
 async def scan(conn: Connection, args: list[bytes]) -> Reply:
     check_cursor(args[1])
     options = {name.lower(): value for name, value in zip(args[2::2], args[3::2], strict=False)}
@@ -36,7 +41,7 @@ async def scan(conn: Connection, args: list[bytes]) -> Reply:
     return [page.next_page_token or "0", await _names(conn, page, glob, kind)]
 
 
-@command("keys", 2, "Not a snapshot. Fails if the reply would exceed `max_message_bytes`.")
+@command("keys", 2, f"Not a snapshot. Fails if the reply would exceed `max_message_bytes`. {_LOADING}")
 async def keys(conn: Connection, args: list[bytes]) -> Reply:
     glob, limit = Glob(args[1]), int(conn.port.settings.max_message_bytes)
     found: set[bytes] = set()

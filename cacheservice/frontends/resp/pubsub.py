@@ -3,6 +3,9 @@
 RESP cannot report lost messages. So at a gap the subscriber is disconnected, as it would be by Redis.
 
 The sharded commands use the same channels. A command's *kind* is the letter before SUBSCRIBE, if any.
+
+The messages of one connection arrive in their order, across channels too. For that, a PUBLISH to another
+channel than the last waits until the subscribers' nodes have the earlier messages, or for a second.
 """
 
 from __future__ import annotations

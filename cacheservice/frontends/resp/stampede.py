@@ -6,6 +6,16 @@ Under max_concurrent_loads, every nil starts a load, so a GET that gets no permi
 
 A GET waits only while it is the sole command of its connection. Others may be those of callers that share the
 connection, and may include the awaited SET.
+
+Readers that cannot wait, or have waited in vain, need permits too, and get at most about half of the limit
+for one key. A key's first SET frees one permit. Its other readers keep theirs for twice as long as that load
+took, since they may or may not be running the query. The misses of a pipeline are one load. Once a connection
+has sent a command while a miss was being answered, it counts as shared, and misses that arrive together on it
+count as up to three loads. A loader may look once more without a permit, if that GET is its connection's next
+miss and sole command.
+
+A miss that no SET follows looks like a slow load. It keeps its permit for lease_seconds, or until a later
+load has been quick.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A key is registered before it is read, and `Connection.push` sends an invalidation after the replies in
 progress, so no change can slip in between. Expiry is reported late, so each read first looks up the
 key's time to live. In any doubt the client is told to drop its copies.
+
+BCAST reports the expiry of a key that the connection has not read when a node removes the entry, and once for
+each node. It does not report the expiry of single fields of a hash.
 """
 
 from __future__ import annotations

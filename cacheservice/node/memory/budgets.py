@@ -6,6 +6,41 @@ outlives a call (a tombstone, a lease) is kept in *tables*, which evict from the
 state shares one limit, and so do all tables. Either way one application cannot displace the others.
 
 Tables take their memory from everybody's entries, so a quota also limits the rows that its writes leave.
+
+A result for retries takes about 450 bytes plus its reply.
+
+An application may hold three quarters of the room that the others leave. Held state has these limits. Beyond
+them a call gets RESOURCE_EXHAUSTED, unless the table says otherwise:
+
+    open calls               about 6,000, or 3,000 beside many long Redis pipelines
+    watchers, subscribers    1,000 and 10,000
+    pop waiters              64 MiB
+    watch events             32 MiB; the oldest become a gap
+    topic messages           64 MiB, or 8 times max_value_bytes if that is more; the oldest become a gap
+    lease waiters            half of max_in_flight; a plain read is answered without waiting
+    tracking clients         64 MiB; a near cache serves no copies
+    readers of keys          64 MiB; near caches and Redis clients drop their oldest copies
+    tracked keys             32 MiB; Redis clients drop their oldest copies
+    uploads                  what clients may fill of the namespace's memory
+    pinned collections       a quarter of max_memory; an export reads one large collection at a time
+    announced invalidations  16 MiB; UNAVAILABLE
+    unswept invalidations    32 MiB; UNAVAILABLE
+    unconfirmed transactions 16 MiB for all callers, and 32 MiB on a replica for its primaries
+    export indexes           16 MiB for all callers; an export takes more passes
+
+The tables share a sixth of max_memory. When one drops a row:
+
+    tombstones               callers notice nothing
+    fences                   older loads under that prefix store nothing
+    completion records       older retries get OUTCOME_UNKNOWN
+    leases                   the load stores nothing
+    loaded values            the callers that waited load themselves (at most 12 MiB)
+    unstored, delayed loads  a key that was paused is loaded again (4 MiB each)
+    redis watches            EXEC replies nil if its WATCH found the key missing (8 MiB)
+    open, used cursors       an HSCAN, SSCAN or ZSCAN starts over (4 and 1 MiB)
+    redis loads              a Redis client may wait in vain for a load (1 MiB)
+    deltas                   a node that is behind gets the whole collection (8 MiB)
+    scripts                  the client gets NOSCRIPT (4 MiB)
 """
 
 from __future__ import annotations

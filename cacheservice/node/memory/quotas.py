@@ -1,4 +1,14 @@
-"""Keeps applications within their memory quotas: evicts their entries, or else refuses their writes."""
+"""Keeps applications within their memory quotas: evicts their entries, or else refuses their writes.
+
+While nodes are missing, the others raise the quota in proportion, until they have handed the entries back. A
+node that was removed for good counts as missing until the others restart.
+
+A quota includes what cannot be evicted: `noeviction` entries, unfinished uploads, and versions that are kept
+for exports. The application's other entries make room for these. A value that exceeds the whole quota is
+refused, and evicts nothing. So is one of over an eighth that does not fit beside the `noeviction` entries,
+and a Redis command, transaction or script that would add more than the quota. Deletions, pops and renames
+within a hash tag are never refused, and moves only if they would grow one collection beyond the quota.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Memory accounting and admission control for messages in flight, across all connections of a process."""
+"""Memory accounting and admission control for messages in flight, across all connections of a process.
+
+A quarter of the buffers is reserved for other nodes. When the clients' part is full, messages above 256 KiB
+wait, and are refused if too many do. At twice that part, the node also refuses list pops, reads with
+responses above 64 KiB, and requests on connections that have over 32 KiB in progress. A call that stalls is
+ended after five to ten seconds once half of the buffers is in use, and otherwise after five minutes. Idle
+streams have no deadline.
+"""
 
 from __future__ import annotations
 

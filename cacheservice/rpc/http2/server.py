@@ -1,4 +1,10 @@
-"""Serves HTTP/2 connections, and limits their number."""
+"""Serves HTTP/2 connections, and limits their number.
+
+Connections take turns, so a client with a few calls does not wait for one with thousands. Handshakes get
+about a third of a busy node's time. Those of other nodes go first, then those that have begun, and then the
+client that came last, since the earliest may be about to give up. At the limit, a new connection replaces the
+oldest one of the application that has most, if that has at least two more.
+"""
 
 from __future__ import annotations
 

@@ -133,7 +133,8 @@ class NodeMetrics:
         )
         series.histogram(
             "cacheservice.batch.duration",
-            "Duration of the batches in which the Python client sends its operations.",
+            "Duration of the Python client's batches, by what they waited for: nothing, replicas (or the "
+            "disk), or owners (forwarding, or another caller's load).",
             self._durations.batches,
         )
         return await series.metrics(scheduler)
@@ -143,7 +144,8 @@ class NodeMetrics:
         series.counter(
             "cacheservice.reads",
             "{read}",
-            "Reads of entries that this node owns, by outcome.",
+            "Reads of entries that this node owns, by outcome: hit, stale, absent (known to have no value) "
+            "or miss. Equal reads that share a row count once.",
             _reads_by(NAMESPACE, by_namespace),
         )
         series.counter(
@@ -197,7 +199,8 @@ class NodeMetrics:
         series.counter(
             "cacheservice.verified_hits",
             "{read}",
-            "Hits that were compared with a new load, by verdict.",
+            "Hits that were compared with a new load, by verdict: current, stale, unstable (two loads gave "
+            "different values) or unconfirmed (it differed, but no second load followed).",
             (
                 (((NAMESPACE, name), ("cacheservice.verdict", each.name.lower())), hits.by_verdict[each])
                 for name, hits in list(self._node.verifier.by_namespace.items())
@@ -265,7 +268,12 @@ class NodeMetrics:
         def each(read: Callable[[Store], float]) -> dict[Labels, float]:
             return by(PART, {name: read(store) for name, store in parts.items()})
 
-        series.gauge("cacheservice.store.entries", "{entry}", "Entries, including replicas.", each(len))
+        series.gauge(
+            "cacheservice.store.entries",
+            "{entry}",
+            "Entries, including replicas. The part (shared) has all namespaces without a share.",
+            each(len),
+        )
         series.gauge("cacheservice.store.size", "By", "Memory of the entries.", each(lambda part: part.bytes))
         series.gauge(
             "cacheservice.store.limit",
@@ -603,7 +611,8 @@ class NodeMetrics:
         series.gauge(
             "cacheservice.keys.unavailable",
             "",
-            "1 while this node refuses some or all keys of the guarantee, otherwise 0.",
+            "1 while this node refuses some or all keys of the guarantee, otherwise 0. It is volatile for "
+            "default keys, durable for journaled ones, or strict.",
             by("cacheservice.guarantee", {name: int(each < Served.ALL) for name, each in served.items()}),
         )
 

@@ -50,7 +50,10 @@ class RedisStats:
         series.counter(
             "cacheservice.redis.dropped",
             "{connection}",
-            "Clients of the Redis port that the node disconnected.",
+            "Clients of the Redis port that the node disconnected, by reason: protocol (bad or oversized "
+            "input), credentials (none within 10 seconds, or revoked), limit (max_connections), stall "
+            "(closed while the node paused), subscription (messages or the right were lost) or memory "
+            "(unread replies).",
             by("cacheservice.reason", self.dropped),
         )
         series.counter(
@@ -74,7 +77,9 @@ class RedisStats:
         series.counter(
             "cacheservice.redis.protected_misses",
             "{command}",
-            "GET commands that missed in a namespace with redis_load_wait_seconds.",
+            "GET commands that missed in a namespace with redis_load_wait_seconds. The outcomes fresh and "
+            "stale got a value, load and unprotected got nil with and without the lease, and refused got no "
+            "permit.",
             by("cacheservice.outcome", self.protected_misses),
         )
         series.counter(

@@ -9,7 +9,7 @@ replicas: null
 
 # The memory of one pod, such as 512Mi or 4Gi: its request and its limit. Evictable entries get what the process leaves
 # of it: with the production values about 74 % of 2304Mi, or 41 % of 512Mi (docs/operations/memory.md). The handoff
-# timeouts are derived from it.
+# timeouts are derived from it, for 2 MiB a second: a stop may take 800 seconds with this default, and at most an hour.
 memory: 1664Mi
 
 # Instead of `memory`: a fixed limit for entries alone. The pod then gets enough for these and for all of max_connections.
@@ -60,7 +60,7 @@ persistence:
   # created; an upgrade that changes it is refused.
   size: 4Gi
   # Refuses a size below the minimum: 2.5 times max_memory, or 3.5 times with a journal. Turn it off if you have expanded
-  # the volume claims of an existing release, whose `size` cannot change.
+  # the volume claims of an existing release (kubectl edit pvc), whose `size` cannot change.
   checkSize: true
   # Empty for global.storageClass, or else the cluster's default.
   storageClass: ""
@@ -82,14 +82,15 @@ backup:
     schedule: "@daily"
     timeZone: ""
     activeDeadlineSeconds: 7200
-    # Added to those at the top level.
+    # Added to those at the top level. In a service mesh, ask for a native sidecar here: a classic one never exits,
+    # so the job would never finish.
     podAnnotations: {}
     podLabels: {}
     resources:
       requests: {cpu: 100m, memory: 512Mi}
       limits: {memory: 512Mi}
     storage:
-      # By default the chart creates a claim, which stays after `helm uninstall`.
+      # By default the chart creates a claim, which stays after `helm uninstall`, but not if the namespace is deleted.
       existingClaim: ""
       # Room for keep + 1 files. Each has all entries once, compressed.
       size: 16Gi
@@ -127,6 +128,7 @@ service:
 tls:
   enabled: false
   # A secret with ca.crt, tls.crt and tls.key. By default cert-manager creates one, with a CA for this release alone.
+  # Two releases accept each other's certificates only if they share a secret or an issuer.
   secretName: ""
   # Name that the nodes' certificate contains.
   serverName: cacheservice
@@ -251,7 +253,8 @@ metrics:
     disabled: []
     # Further rules, as in a PrometheusRule. Helm does not expand templates in them.
     rules: []
-  # monitoring/dashboard.json as a ConfigMap, with the label that the sidecar of Grafana's chart looks for.
+  # monitoring/dashboard.json as a ConfigMap, with the label that the sidecar of Grafana's chart looks for. That sidecar
+  # must watch the namespace.
   dashboard:
     enabled: false
     namespace: ""
@@ -316,10 +319,11 @@ global:
   compatibility:
     openshift:
       # Omits runAsUser, runAsGroup and fsGroup, which OpenShift assigns: auto (on OpenShift), force or disabled.
+      # Use force with `helm template`, which cannot ask the cluster.
       adaptSecurityContext: auto
 
 # As in a pod. Without a labelSelector, a constraint counts the pods of this release. The defaults are preferences, so
-# that a small or single-zone cluster can run all pods.
+# that a small or single-zone cluster can run all pods. After a drain, two pods may then stay on one machine.
 topologySpreadConstraints:
   - {maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: ScheduleAnyway}
   - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway}

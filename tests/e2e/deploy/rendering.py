@@ -59,7 +59,7 @@ def overlaid(tool: Tool, folder: Path, *components: Path, lines: str = "") -> li
 
 
 def with_prefix(tool: Tool, folder: Path, name: str, *components: Path) -> list[Object]:
-    """A second installation in a namespace, as docs/reference/helm-chart.md describes it."""
+    """A second installation in a namespace, as docs/operations/kubernetes.md describes it."""
     label = f"{{pairs: {{app.kubernetes.io/instance: {name}}}, includeSelectors: true}}"
     return overlaid(tool, folder, *components, lines=f"namePrefix: {name}-\nlabels: [{label}]\n")
 

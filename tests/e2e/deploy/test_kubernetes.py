@@ -220,7 +220,7 @@ def test_a_changed_setting_replaces_the_pods(tool: Tool, tmp_path: Path) -> None
 
 
 def test_with_a_prefix_everything_has_names_of_its_own(tool: Tool, tmp_path: Path) -> None:
-    """As docs/reference/helm-chart.md describes a second installation. Also its secrets, which the
+    """As docs/operations/kubernetes.md describes a second installation. Also its secrets, which the
     certificates of both would else take from each other."""
     prefixed, plain = with_prefix(tool, tmp_path, "blue", K8S / "components/tls"), RENDERED["tls"](tool)
     assert {found["metadata"]["name"][:5] for found in prefixed} == {"blue-"}

@@ -28,7 +28,7 @@ from tests.unit.server.auth.access import hashed
 from tests.unit.server.serving import address_of, started
 from tests.unit.server.telemetry.fetching import samples_of
 
-GUIDE = (Path(__file__).resolve().parents[3] / "docs/operations/regions.md").read_text()
+GUIDE = (Path(__file__).resolve().parents[3] / "docs/operations/monitoring.md").read_text()
 MESSAGE = SetRequest(key="k", value=bytes(400))
 
 
@@ -147,4 +147,4 @@ async def test_a_value_reaches_a_region_with_a_ca_of_its_own(stack: AsyncExitSta
     with pytest.raises(Unauthenticated):  # As for AUTH at the Redis port.
         us._gateway.authenticate((), "Bearer secret", "")
     served = {name for name in (await samples_of(eu.http_port)).labels if "_region_" in name}
-    assert served == set(re.findall(r"^\| `(cacheservice_\w+)`", GUIDE, re.MULTILINE))
+    assert served == set(re.findall(r"^cacheservice_region_\w+", GUIDE, re.MULTILINE))

@@ -1,4 +1,10 @@
-"""Chooses the nodes that a client is told about: one master, which has all keys, and a few replicas."""
+"""Chooses the nodes that a client is told about: one master, which has all keys, and a few replicas.
+
+The master follows from the client's IP address, and every node names the same one, so a client that asks
+again is not sent elsewhere. A client at a loopback address gets the node that it has asked. A node is listed
+from when it joins the ring until it drains or is suspected. Jedis is told of no replicas, since it would scan
+them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Lets every node act as a Sentinel, which names a master and reports when the client should use another."""
+"""Lets every node act as a Sentinel, which names a master and reports when the client should use another.
+
+When a node drains or fails, subscribers get +sdown and +switch-master for the name that their connection last
+asked for, or else for each of redis_master_names. They also get failover-end, which Lettuce accepts for any
+name. These channels are not topics: they need no right, and a PUBLISH does not reach them.
+"""
 
 from __future__ import annotations
 

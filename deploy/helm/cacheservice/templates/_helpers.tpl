@@ -123,8 +123,8 @@ max_memory or 64 MiB by default; and more for connections, Lua and regions), and
 {{- end -}}
 
 {{/*
-Allows a full pod under load 2 MiB a second, a third of the rate at which an idle one hands small entries over
-(docs/reference/helm-chart.md). In tens of seconds, from half a minute, which a busy machine may need, to an hour.
+Allows a full pod under load 2 MiB a second, a third of the rate at which an idle one hands small entries over.
+In tens of seconds, from half a minute, which a busy machine may need, to an hour.
 */}}
 {{- define "cacheservice.drainSeconds" -}}
 {{- $full := max 30 (min 3600 (mul 10 (divf (include "cacheservice.mostEntriesMib" .) 20 | ceil | int))) -}}

@@ -88,8 +88,9 @@ async def test_the_document_lists_them_all(stack: AsyncExitStack) -> None:
             await asyncio.sleep(0.05)  # It is measured once in a while.
         for name, labels in samples.labels.items():
             served.setdefault(name, set()).update(labels)
-    rows = re.findall(r"^\| `([a-z_]+)` \|([^|]*)\|", DOCUMENT.read_text(), re.MULTILINE)
-    written = {name: set(re.findall(r"`(\w+)`", labels)) for name, labels in rows}
+    rows = re.findall(r"^(\w+_\w+)(\{.+\})?$", DOCUMENT.read_text(), re.MULTILINE)
+    # test_region_links.py compares those of regions.
+    written = {name: set(re.findall(r"\w+", labels)) for name, labels in rows if "_region_" not in name}
     # No call fails here.
     written["rpc_server_call_duration_seconds"].remove("error_type")
     # Nor is there an access file.

@@ -196,5 +196,5 @@ def test_an_empty_log_has_no_requests(tmp_path: Path) -> None:
 
 def test_the_page_has_the_same_table() -> None:
     rows = [f"| `{each.name}` | {each.written_by} | `{each.form}` |" for each in FORMATS.values()]
-    page = (ROOT / "docs/operations/access-logs.md").read_text()
-    assert re.findall(r"^\| `[^-].*$", page.partition("\n## ")[0], re.MULTILINE) == rows
+    page = (ROOT / "docs/operations/load-testing.md").read_text()
+    assert re.findall(r"^\| `[^-].*$", page, re.MULTILINE) == rows
