@@ -72,7 +72,8 @@ def sql(
     """Query entries with DuckDB's SQL.
 
     A quoted prefix that ends in a colon, such as "user:", is a table of its JSON values or its collections.
-    The table `entries` has the metadata of all entries.
+    The table `entries` has the metadata of all entries. The file of --tables has a section for each further
+    table, with the arguments of the Python client's `table`: prefix, columns, kind and format.
     """
     try:
         from cacheservice.client.sql.engine import QueryEngine, split_statements

@@ -2,6 +2,10 @@
 
 A coordinator that fails midway may be the only node with the range tombstone, and spread it when it returns.
 A repeat leaves it nothing to remove. See "Failed invalidations" in docs/design/replication.md.
+
+Only invalidations that may cover strict or journaled keys are repeated, until the client is closed. Other
+keys may still be removed late. That spares what is written afterwards, except after a partition, or for an
+edit within five seconds after a node joined.
 """
 
 from __future__ import annotations

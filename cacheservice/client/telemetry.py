@@ -1,4 +1,16 @@
-"""OpenTelemetry spans and metrics of a client's calls."""
+"""OpenTelemetry spans and metrics of a client's calls.
+
+A span is named after its method. Keys, tags, values and error messages are never recorded, and hits of the
+near cache have no span. The metrics are:
+
+- `db.client.operation.duration`: the duration of calls, with `error.type`.
+- `cacheservice.client.reads`: keys read, by `cacheservice.outcome`: `hit`, `stale`, `absent` or `miss`.
+- `cacheservice.client.near_cache.hits`: hits of the near cache.
+- `cacheservice.client.loader.duration`: the duration of loaders, by `cacheservice.load.result`.
+- `cacheservice.client.unanswered`: operations that a node did not respond to.
+- `cacheservice.client.invalidation.repeats`: repeated invalidations; while they fail, writes wait.
+- `cacheservice.client.operations.active`: calls in flight.
+"""
 
 from __future__ import annotations
 

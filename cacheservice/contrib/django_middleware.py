@@ -47,6 +47,9 @@ class OriginBusyMiddleware:
     """Answers OriginBusy and LoadFailed with status 503 and Retry-After, and logs a warning.
 
     Put it first in MIDDLEWARE: it covers views, templates, and the middleware that follows it.
+
+    For a refusal in another middleware, Django still renders the error page and sends
+    `got_request_exception`, which an error tracker may report.
     """
 
     sync_capable = True

@@ -90,6 +90,9 @@ class ResponseCache:
     and may be read, for instance for a log. "X-Forwarded-For" includes the client's address. Pass
     INCIDENTAL_HEADERS to share responses between browsers. Raises ValueError for Authorization and Cookie:
     see `shared` of `cached`.
+
+    `is_outage` gets the route's exception, or an HTTPException for a response with an error's status. If the
+    server sends no lifespan events, add the middleware last.
     """
 
     middleware = Installer
@@ -147,6 +150,12 @@ class ResponseCache:
 
         A function that yields is returned as it is, since streams are not cached. A call of the function from
         another route is not cached either; it must be awaited, even if the function is not async.
+
+        If the function reads a string, a number, or a small list or dict in `request.state`, its response is
+        reused only while that value is the same. With `shared`, a response is not cached if it reads any
+        other object there, or if a route class may change it; a cookie reaches only the request that ran the
+        function. Nor are these cached: requests with a body or a Range, responses whose Vary names a header
+        that is not in the key, and FastAPI functions with another decorator above this one.
         """
         policy = self._policy(ttl, stale, stale_if_error, tags, vary, shared, max_age)
 

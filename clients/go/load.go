@@ -63,6 +63,9 @@ type recentlyChanged struct{}
 //
 // A [Loader] that is cut short must return an error, because a fallback may be cached.
 //
+// If the caller's context ends, the loader's result is discarded. But if the loader has ignored its own context, the
+// value is stored when it arrives, and other callers wait for it.
+//
 // One caller refreshes a value that is [Stale] or about to expire, and the others get the cached one. So does that
 // caller after an outage, or if its deadline passes. No loader outlives its call, except with [InBackground].
 //

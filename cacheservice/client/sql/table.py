@@ -71,6 +71,18 @@ class Table:
     """The entries under a prefix as rows; see `Client.table`. Each read fetches them anew, and blocks.
 
     It holds no connection. A pickled table has the nodes' addresses and the paths of TLS files, no secrets.
+
+    Stale and negative entries are left out. Besides `key`, a "value" or a "hash" has a column for each field,
+    and `value` for values that are not objects. A "list" has a row for each element, with its `position`. A
+    "set" has one for each `member`, and a "sorted_set" also its `score`. `format` is "json", "msgpack" or
+    "text".
+
+    The types of `columns` are BOOLEAN, VARCHAR, BLOB, INTEGER, BIGINT, UBIGINT, DOUBLE, DATE, TIMESTAMP,
+    TIMESTAMPTZ, arrays such as `VARCHAR[]`, DECIMAL(P,S) and JSON. TEXT is a VARCHAR that also takes other
+    values, as JSON writes them. A missing field is NULL. Inferring the types takes a second pass: nested
+    fields become JSON, and numbers among other values make a field TEXT.
+
+    Each collection is of one instant. The process holds all of a large one before its first row, up to 2 GiB.
     """
 
     _connect: Connect = field(repr=False)

@@ -52,6 +52,12 @@ class PydanticCodec(Generic[Decoded]):
 
     Encoding refuses a value that would be read back changed, such as a `SecretStr` or an instance of a
     subclass. The constructor raises TypeError for a type that Pydantic does not support.
+
+    Also refused are data in an excluded or private field, a date or a model in a field of type `Any`, NaN and
+    infinity, a time zone of pytz or dateutil, and a zone in a `time`, a dict's key or a set's member. Binary
+    `bytes` in a model need `ser_json_bytes` and `val_json_bytes` set to "base64". In an untyped field, a
+    tuple becomes a list, and a `StrEnum` member a str. Plain JSON has a time's offset but not its zone, and
+    all its fields count as set.
     """
 
     def __init__(self, type: TypeForm[Decoded], check_schema: bool = True) -> None:  # noqa: A002

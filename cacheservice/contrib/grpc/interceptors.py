@@ -39,6 +39,11 @@ class CacheInterceptor(grpc.ServerInterceptor):
     `modules` are the generated `NAME_pb2` modules of the server's services. `policies` is for proto files
     that you cannot change: it maps full names such as "shop.Catalog.GetProduct" to a `CachePolicy` or an
     `InvalidationPolicy`, which replaces the method's options. Raises ValueError if a policy breaks a rule.
+
+    Only the response message is stored. A handler's headers, trailers and compression apply to its own call,
+    and the headers are sent when it has ended, so an interceptor that sends its own afterwards must come
+    after this one. If earlier interceptors leave the call details and the context with different headers,
+    only calls that agree in both share a response.
     """
 
     def __init__(

@@ -3,6 +3,10 @@
 These are the remote markers of Nishtala et al., "Scaling Memcache at Facebook" (NSDI 2013). Markers do not
 travel. Each holder notes when it learned of a change, on its own monotonic clock, and assumes a change at the
 last moment at which it could have missed one. All times are readings of `Clock.now_ms`.
+
+An unchanged key may be taken for a changed one: about 1 % of the keys with 20,000 deletions per node and
+window, and most keys with ten times as many. The metric `cacheservice_load_provisional_total` counts the
+values that are kept only until their window ends. All regions need the same setting.
 """
 
 from __future__ import annotations

@@ -1,4 +1,29 @@
-"""The mapping file: which keys and tags depend on the rows of which tables."""
+"""The mapping file: which keys and tags depend on the rows of which tables.
+
+Each section `[tables.NAME]` has these options. A name without a schema is looked for in `public`, in Prisma's
+`?schema=`, or in MySQL's database.
+
+- `keys`: templates of keys to delete, for the old and the new row. Each begins with fixed text. For a hash
+  tag, double the braces: `cart:{{{id}}}:items`.
+- `tags`: templates of tags to invalidate, which cost more than keys.
+- `tagged_prefixes`: the prefixes of all keys with these tags. It is required if a tag has a placeholder.
+- `null`: the application's text for NULL, if it is not `None`.
+- `gradual_flush_seconds`: 60 by default, at most 3600, or 0 for at once. Before the first section, it applies
+  to all tables.
+
+A placeholder has one of these formats:
+
+- `{id}`: integers, text, enums, `date`, and `uuid` in lower case with hyphens. SQLAlchemy's `Enum` stores
+  names by default, so give `cached` `{plan.name}` where the mapping has `{plan}`.
+- `{active:True/False}`: a boolean, with any two words. MySQL's `TINYINT(1)` counts as one.
+- `{token:hex}`: `uuid`, `bytea` and `BINARY`.
+- `{id:uuid}`: a UUID in `BINARY(16)` or `CHAR(32)`.
+- `{created:date}`: the date of a timestamp, in UTC if it has a zone.
+- `{email:lower}`: any type, in lower case.
+- `{created:text}`: any type, as PostgreSQL prints it in UTC, also with MySQL.
+
+MySQL's `JSON`, `SET`, `TIME`, `FLOAT` and `DOUBLE` cannot be placeholders.
+"""
 
 from __future__ import annotations
 

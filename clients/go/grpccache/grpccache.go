@@ -105,6 +105,10 @@ func New(client *cacheservice.Client, options ...Option) (*Interceptor, error) {
 
 // Unary is the [grpc.UnaryServerInterceptor].
 //
+// The error of a cached method has the status that gRPC would send, so one that only wraps [cacheservice.ErrNotFound]
+// is Unknown, and is not cached. A nil response, or one of another type, is returned but not cached. Messages must be
+// those of google.golang.org/protobuf.
+//
 // The metadata that the handler of a cached method sets is held back until it has returned. gRPC therefore refuses
 // [grpc.SetSendCompressor] and [grpc.ClientSupportedCompressors] there. Call these in an earlier interceptor, which
 // also runs on a hit.

@@ -16,7 +16,11 @@ export interface KeyvStoreOptions extends ClientOptions {
 
 /**
  * A storage adapter for Keyv 5 and 6. Keyv 6 passes its namespace on only if all these methods are `async`.
- * Each Keyv instance needs its own store, but stores can share a client.
+ * Each Keyv instance needs its own store, but stores can share a client. It has no `iterator`, and hashes long keys.
+ *
+ * The keys of a failed `set`, `delete` or `clear` are misses, and are deleted when the cache is back: up to 4 MiB of
+ * keys each for deletions and other writes. In a journaled, strict or noeviction namespace it deletes nothing, and
+ * passes the error to `onError` and to Keyv.
  */
 export class KeyvStore extends EventEmitter {
   readonly opts = { dialect: "cacheservice" };

@@ -2,6 +2,16 @@
 
 A body counts as writing to everything whose name it contains, even in a string or a comment. That needs no
 grammar, and the catalog does not even keep the quotes of a body intact.
+
+Reading the definitions needs further rights. Without them, a logged statement flushes all tables gradually,
+and the log names the missing one:
+
+- `REFERENCES` on `*.*`;
+- `SHOW_ROUTINE` on `*.*` for MySQL, or `SELECT` on `mysql.proc` for MariaDB;
+- `TRIGGER` on the databases that are written to, which also allows creating and dropping triggers;
+- `SELECT` and `SHOW VIEW` on any views that the statements use.
+
+If a definition was created with `sql_log_bin = 0`, the first flush that it causes can come six seconds late.
 """
 
 from __future__ import annotations

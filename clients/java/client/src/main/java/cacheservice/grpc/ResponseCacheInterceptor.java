@@ -24,6 +24,11 @@ import java.util.*;
  *
  * <p>A hit skips the handler and all later interceptors, so authentication must run before this one. A call waits for
  * the cache in its own thread, so the server must not use {@code directExecutor()}.
+ *
+ * <p>The handler starts only when the request has arrived, and may respond from any thread. A response is not stored if
+ * its call has ended first. The namespace's handlers are then detached for a minute: they learn that their caller has
+ * left only after ten seconds, and their responses are stored. A thrown NOT_FOUND is not cached, so pass it to {@code
+ * onError}. Calls with a deadline of less than a second fail until the client has noticed that all nodes hang.
  */
 public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCloseable {
   final CacheClient client;

@@ -18,6 +18,14 @@ import org.springframework.util.ClassUtils;
  * Spring's caches in a cacheservice cluster. A cache exists as soon as it is named. See docs/guides/spring.md.
  *
  * <p>The starter makes one unless the application has a CacheManager. Declare it yourself to use it beside another.
+ *
+ * <p>A Flux emits its elements only when all have been loaded. Calls of {@code put} and {@code evict} block, also in
+ * reactive code, and do not know of a reactive transaction. {@code putIfAbsent} never waits for a commit, and throws
+ * whenever it fails. A transaction holds back at most 10,000 values, and 16 MiB of loaded ones.
+ *
+ * <p>Interface projections, protobuf messages, and entities that are enhanced for lazy loading are not cached. Nor is a
+ * value that would come back changed, such as one with {@code readResolve}, or a set that is sorted by a lambda.
+ * Transient fields are not stored, and unmodifiable collections come back as ordinary ones.
  */
 public final class CacheserviceCacheManager implements CacheManager, AutoCloseable {
   final Evictions evictions;
