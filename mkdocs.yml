@@ -83,9 +83,7 @@ nav:
           - SQL: guides/sql.md
           - Pub/sub: guides/pubsub.md
           - Near cache: guides/near-cache.md
-          - Replica lag: guides/replica-lag.md
           - guides/follow.md
-          - guides/social-feed.md
   - Operations:
       - Deploy:
           - operations/kubernetes.md
@@ -108,9 +106,6 @@ nav:
   - Reference:
       - Settings: reference/settings.md
       - Commands: reference/commands.md
-      - Loading: reference/loading.md
-      - gRPC services: reference/grpc-services.md
-      - Django backend: reference/django.md
       - Redis:
           - Protocol: reference/redis-protocol.md
           - Commands: reference/redis-commands.md
@@ -123,9 +118,6 @@ nav:
           - reference/python/testing.md
       - gRPC:
           - Overview: reference/grpc-api.md
-          - Generated stubs: reference/stubs.md
-          - reference/client-protocol.md
-          - reference/export.md
           - reference/proto/cache.md
           - reference/proto/collections.md
           - reference/proto/explain.md

@@ -50,14 +50,14 @@ def test_nodes_forward_operations_as_clients_send_them() -> None:
         assert fields[0] == fields[1]
 
 
-def test_the_documents_say_which_rpcs_are_served() -> None:
-    """Each rpc stands in the table of docs/reference/grpc-api.md."""
-    rows = re.findall(r"^\| `(\w+/\w+)` \|", (ROOT / "docs/reference/grpc-api.md").read_text(), re.MULTILINE)
+def test_the_documents_say_which_services_are_served() -> None:
+    """Each service stands with its file in the table of docs/reference/grpc-api.md."""
+    page = (ROOT / "docs/reference/grpc-api.md").read_text()
+    rows = re.findall(r"^\| `(\w+)` \| \[[\w.]+\]\(\.\./\.\./proto/(\S+)\) \|", page, re.MULTILINE)
     expected = {
-        f"{service.name}/{method.name}"
+        (service, file.name)
         for file in FILES
         if file.package == "cacheservice.v1"
-        for service in file.services_by_name.values()
-        for method in service.methods
+        for service in file.services_by_name
     }
     assert sorted(rows) == sorted(expected)

@@ -29,6 +29,8 @@ PAGES = [
         ROOT / name
         for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md")
     ),
+    ROOT / "clients/conformance/PROTOCOL.md",
+    ROOT / "clients/stubs/README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 RUN = {"python", "sh", "console"}
@@ -209,7 +211,7 @@ def test_each_installation_ends_with_three_pods(page: Path) -> None:
 
 
 def test_the_function_in_java_is_the_one_that_is_tested() -> None:
-    block, *_ = [each for each in BLOCKS[ROOT / "docs/guides/other-languages.md"] if each.language == "java"]
+    block, *_ = [each for each in BLOCKS[ROOT / "clients/stubs/README.md"] if each.language == "java"]
     assert indent(block.code, "  ") in (ROOT / "tests/e2e/java_client/Client.java").read_text()
 
 

@@ -27,21 +27,25 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.documents import ROOT, blocks_of
 
-GUIDE = ROOT / "docs/guides/other-languages.md"
+GUIDES = [ROOT / "docs/guides/other-languages.md", ROOT / "clients/stubs/README.md"]
 COMPILED = [pytest.param(each, marks=pytest.mark.soak) for each in ("java", "go", "cpp", "rust")]
 """Each first build takes minutes."""
 
 
 def commands_for(language: str) -> str:
     folder = "go/example/stubs" if language == "go" else f"stubs/{language}"
-    [commands] = [each.code for each in blocks_of(GUIDE) if f"cd clients/{folder}\n" in each.code]
+    [commands] = [
+        each.code for page in GUIDES for each in blocks_of(page) if f"cd clients/{folder}\n" in each.code
+    ]
     return commands
 
 
-def test_the_guide_quotes_the_recipes() -> None:
-    paths = re.findall(r"clients/\S*stubs/\S+(?=\))", GUIDE.read_text())
-    sources = " ".join(word for path in paths for word in (ROOT / path).read_text().split())
-    for block in blocks_of(GUIDE):
+@pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.name)
+def test_the_guide_quotes_the_recipes(page: Path) -> None:
+    links = re.findall(r"\]\(([^)#]+)\)", page.read_text())
+    paths = [page.parent / link for link in links if not link.endswith(".md")]
+    sources = " ".join(word for path in paths for word in path.read_text().split())
+    for block in blocks_of(page):
         assert block.language == "sh" or " ".join(block.code.split()) in sources, block
 
 

@@ -1,7 +1,8 @@
-"""The program of docs/guides/social-feed.md shows a page whatever happens to the cache."""
+"""The example clients/examples/social_feed.py shows a page whatever happens to the cache."""
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -9,17 +10,25 @@ import pytest
 
 from cacheservice import Client, JsonCodec
 from cacheservice.testing import LocalCluster
-from tests.documents import blocks_of
 
 PAGE = [(8, "text of post:8"), (7, "text of post:7")]
 
 
 @pytest.fixture
 def guide() -> dict[str, Any]:
-    program = blocks_of(Path(__file__).parents[3] / "docs/guides/social-feed.md")[0].code
-    names: dict[str, Any] = {}
-    exec(program.replace("asyncio.run(main())", ""), names)
+    names: dict[str, Any] = {"__name__": "social_feed"}
+    exec((Path(__file__).parents[3] / "clients/examples/social_feed.py").read_text(), names)
     return names
+
+
+async def test_the_example_prints_its_pages(
+    guide: dict[str, Any], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    guide["Client"] = partial(Client, timeout=20)
+    async with LocalCluster() as cluster:
+        monkeypatch.setenv("CACHESERVICE_TARGET", cluster.addresses[0])
+        await guide["main"]()
+    assert capsys.readouterr().out.splitlines() == [str(PAGE), "[9, 8, 7, 6]", "[8, 7]"]
 
 
 async def test_a_post_during_the_load_does_not_empty_the_page(guide: dict[str, Any]) -> None:
