@@ -38,7 +38,7 @@ RUN pip --python /opt/venv/bin/python install --no-cache-dir --no-deps /src
 USER 10001:10001
 
 
-# Compiles what each key passes (docs/benchmarks/performance.md).
+# Compiles what each key passes (docs/benchmarks.md#speed).
 FROM python:3.14 AS compiler
 
 WORKDIR /src

@@ -9,7 +9,7 @@ time as JSON. Open loop: reads are due at a fixed rate, whether those before the
 Each reader asks the cache, and if that has no value, for the value through get_or_load. While no node can be
 reached, its read fails: an origin that dies at a tenth of the reads cannot stand in for the cache.
 
-All processes append to one access log, in the format `keys` of docs/operations/access-logs.md.
+All processes append to one access log, in the format `keys` of docs/operations/load-testing.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 With `user:{name}` and `user:{name}:email`, the name `ada:email` spells the key of Ada's address. That key
 belongs to the template with more literal text, and a call of the other runs without the cache.
-docs/reference/client-protocol.md has the rule for all languages.
+clients/conformance/PROTOCOL.md has the rule for all languages.
 """
 
 from __future__ import annotations

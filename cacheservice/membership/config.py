@@ -13,10 +13,7 @@ from math import ceil, log
 
 @dataclass(frozen=True, slots=True)
 class MembershipConfig:
-    """Settings of the membership protocol. Times are in milliseconds.
-
-    docs/design/membership.md describes what the defaults cost and achieve.
-    """
+    """Settings of the membership protocol. Times are in milliseconds."""
 
     cluster_id: str = "cacheservice"
     probe_interval_ms: int = 1_000

@@ -129,7 +129,7 @@ MAX_SMALL_SHARE: Final = 0.99
 MARGIN: Final = 0.1
 """A miss grows a queue if it would have been a hit with a queue longer by this share of all entries.
 
-Half or twice as much makes hardly a difference; see docs/benchmarks/hit-ratio.md.
+Half or twice as much makes hardly a difference.
 """
 
 

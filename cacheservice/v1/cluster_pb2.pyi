@@ -165,7 +165,7 @@ class Member(_message.Message):
     @_builtins.property
     def colocated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The namespaces that its settings colocate, at most 32; "@db0" stands for the keys of Redis's database 0. If any
-        member in the ring names a namespace, all its keys have one position; see docs/reference/client-protocol.md.
+        member in the ring names a namespace, all its keys have one position; see clients/conformance/PROTOCOL.md.
         """
 
     def __init__(
@@ -225,7 +225,7 @@ class Topology(_message.Message):
     """How many nodes hold each entry now; at most one in each failure domain does."""
     lacks_majority: _builtins.bool
     """Whether the node is without a majority of the nodes: it waits for one, or serves as a minority or as one half.
-    Clients prefer the topology of a node that has one; see docs/reference/client-protocol.md.
+    Clients prefer the topology of a node that has one; see clients/conformance/PROTOCOL.md.
     """
     loading_clients: _builtins.int
     """About how many clients load values through this node, rounded up; 0 if no origin has max_concurrent_loads."""

@@ -73,7 +73,7 @@ type finding struct {
 	isFirm bool
 }
 
-// find follows docs/reference/loading.md#which-error-decides.
+// find follows docs/guides/caching-functions.md#which-error-decides.
 func (p predicate) find(err error, depth int) finding {
 	if err == nil || depth == 0 {
 		return finding{kind: otherError}

@@ -240,7 +240,7 @@ func (l *load) planWait() {
 	}
 }
 
-// try follows the table in docs/reference/client-protocol.md#leases.
+// try follows the table in clients/conformance/PROTOCOL.md#leases.
 func (l load) try(ctx context.Context) outcome {
 	found, err := l.read(ctx)
 	for round, began, askedAt := 0, time.Now(), l.began; err == nil && found.mustWait(); round++ {

@@ -47,7 +47,7 @@ CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os
 def can_be_compiled(path: Path) -> bool:
     """Whether the file has code and no coroutine. A package's re-exports count: mypyc needs their types.
 
-    In a trial, a compiled coroutine continued after it had been cancelled (docs/design/batching.md).
+    In a trial, a compiled coroutine continued after it had been cancelled.
     """
     tree = ast.parse(path.read_bytes())
     return len(tree.body) > 1 and not any(isinstance(node, ast.AsyncFunctionDef) for node in ast.walk(tree))

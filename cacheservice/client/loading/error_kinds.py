@@ -113,7 +113,7 @@ def may_replace(kind: ErrorKind, is_stale: bool) -> bool:
 def _find(
     error: BaseException, is_outage: IsOutage | None, depth: int, reported: ErrorKind | None = None
 ) -> _Finding:
-    """Follows docs/reference/loading.md#which-error-decides. `reported` is like an error around this one."""
+    """Follows docs/guides/caching-functions.md. `reported` is like an error around this one."""
     if is_outage is not None and (verdict := is_outage(error)) is not None:
         return _Finding(OUTAGE if verdict else ANSWER, True)
     names = _names(error)

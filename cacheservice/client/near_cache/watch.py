@@ -1,4 +1,4 @@
-"""Drops the copies whose changes the nodes report on the Exchange streams. See docs/design/tracking.md."""
+"""Drops the copies whose changes the nodes report on the Exchange streams. See server/tracking."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The digest that stands for `{*}` in a key. docs/reference/client-protocol.md defines it for all languages.
+"""The digest that stands for `{*}` in a key. clients/conformance/PROTOCOL.md defines it for all languages.
 
 Runtimes order fields and map entries differently, even in their "deterministic" mode. So the serialized
 request is brought into a canonical order, which is still its wire format and therefore loses nothing.

@@ -1,7 +1,7 @@
 """Marks a stored response with the shape of its message, so that an entry of another release is a miss.
 
 Without the mark, a field that a release has added would read as false or zero in the entries from before.
-docs/reference/client-protocol.md defines it for all languages.
+clients/conformance/PROTOCOL.md defines it for all languages.
 """
 
 from __future__ import annotations

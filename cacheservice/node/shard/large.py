@@ -1,7 +1,7 @@
 """Stores large collections in a shard, and rebuilds them from the deltas and parts of other nodes.
 
 In the store, such an entry refers to its contents. In a `Change` it is a summary with the deltas of its
-write, or with none, which only a node that has the same revision can use. See docs/design/collections.md.
+write, or with none, which only a node that has the same revision can use. See collections/large.py.
 """
 
 from __future__ import annotations

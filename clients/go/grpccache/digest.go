@@ -38,7 +38,7 @@ func (i ignored) add(p path) {
 	}
 }
 
-// digest returns the text of {*}, by docs/reference/client-protocol.md#interceptors-for-grpc-servers. It fails for a
+// digest returns the text of {*}, by clients/conformance/PROTOCOL.md#interceptors-for-grpc-servers. It fails for a
 // request that is too large or nested too deeply, or that an earlier interceptor has made invalid.
 func digest(method protoreflect.FullName, request protoreflect.Message, skip ignored, headers []byte) (string, bool) {
 	if proto.Size(request.Interface()) > maxDigested {

@@ -12,7 +12,7 @@ import (
 )
 
 // markOf returns what the stored responses of a type begin with, so that those of another release are misses. It is a
-// field with a number that no message may use. See docs/reference/client-protocol.md#interceptors-for-grpc-servers.
+// field with a number that no message may use. See clients/conformance/PROTOCOL.md#interceptors-for-grpc-servers.
 func markOf(response protoreflect.MessageDescriptor) []byte {
 	lines := map[string]bool{}
 	describe(response, lines)

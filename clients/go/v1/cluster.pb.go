@@ -226,7 +226,7 @@ type Member struct {
 	// Its version of the protocol between nodes.
 	Protocol uint32 `protobuf:"varint,13,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The namespaces that its settings colocate, at most 32; "@db0" stands for the keys of Redis's database 0. If any
-	// member in the ring names a namespace, all its keys have one position; see docs/reference/client-protocol.md.
+	// member in the ring names a namespace, all its keys have one position; see clients/conformance/PROTOCOL.md.
 	Colocated     []string `protobuf:"bytes,14,rep,name=colocated,proto3" json:"colocated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -380,7 +380,7 @@ type Topology struct {
 	// cover them. If this is absent, any key may be protected.
 	ProtectedKeys *KeySet `protobuf:"bytes,7,opt,name=protected_keys,json=protectedKeys,proto3" json:"protected_keys,omitempty"`
 	// Whether the node is without a majority of the nodes: it waits for one, or serves as a minority or as one half.
-	// Clients prefer the topology of a node that has one; see docs/reference/client-protocol.md.
+	// Clients prefer the topology of a node that has one; see clients/conformance/PROTOCOL.md.
 	LacksMajority bool `protobuf:"varint,8,opt,name=lacks_majority,json=lacksMajority,proto3" json:"lacks_majority,omitempty"`
 	// The keys of journaled, strict and noeviction namespaces. Their values may exist nowhere else, so a client reports
 	// a write that fails, and never makes up for it by a deletion.

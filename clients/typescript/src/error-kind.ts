@@ -95,7 +95,7 @@ interface Finding {
   isFirm?: boolean;
 }
 
-/** Follows docs/reference/loading.md#which-error-decides. Throws if the application's predicate or a getter does. */
+/** Follows docs/guides/caching-functions.md#which-error-decides. Throws if the application's predicate or a getter does. */
 export function kindOf(thrown: unknown, predicate?: Predicate): ErrorKind {
   let left = MAX_ERRORS; // Causes may form a cycle.
   const find = (error: unknown): Finding => {

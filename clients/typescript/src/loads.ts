@@ -175,7 +175,7 @@ export function isInLoader(): boolean {
   return runningLoaders > 0 && enclosingJobs().length > 0;
 }
 
-/** Loads each missing value once, as docs/reference/client-protocol.md#leases describes. */
+/** Loads each missing value once, as clients/conformance/PROTOCOL.md#leases describes. */
 export class Loads {
   /** The latest load of each key. */
   readonly #latest = new Map<string, Flight>();

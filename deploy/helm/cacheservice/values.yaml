@@ -44,7 +44,7 @@ settings:
   # restart_seconds: 300
   # Stampede protection for Redis clients, here or for a namespace (docs/reference/redis-protocol.md).
   # redis_load_wait_seconds: 0.5
-  # The longest lag of your database replicas, here or for a namespace (docs/guides/replica-lag.md).
+  # The longest lag of your database replicas, here or for a namespace (docs/guides/follow.md#loading-from-database-replicas).
   # settle_seconds: 5
   # The share of hits that are compared with the database, here or for a namespace (docs/guides/hit-ratio-and-staleness.md).
   # verify: 0.001

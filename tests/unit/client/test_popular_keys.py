@@ -1,4 +1,4 @@
-"""Read-through with a near cache or from the nearest replica, as docs/operations/hot-keys.md recommends."""
+"""Read-through with a near cache or from the nearest replica, as docs/operations/monitoring.md recommends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-// Package spelling fills the templates of keys and tags, by docs/reference/client-protocol.md#keys-from-templates.
+// Package spelling fills the templates of keys and tags, by clients/conformance/PROTOCOL.md#keys-from-templates.
 package spelling
 
 import (

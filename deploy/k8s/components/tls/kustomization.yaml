@@ -1,5 +1,5 @@
 # TLS on all connections, with certificates of cert-manager. Not for a cluster
-# that runs without TLS, see docs/operations/tls.md. With your own overlay:
+# that runs without TLS, see docs/operations/security.md. With your own overlay:
 #   resources: [../production]
 #   components: [../../components/tls]
 apiVersion: kustomize.config.k8s.io/v1alpha1

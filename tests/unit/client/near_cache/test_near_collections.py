@@ -184,7 +184,7 @@ async def test_a_feed_and_its_posts_are_kept_apart(cluster: Cluster) -> None:
 
 
 async def test_a_feed_that_a_read_finds_evicted_is_loaded_again(cluster: Cluster) -> None:
-    """As `read` in docs/guides/social-feed.md does it."""
+    """As `read` in clients/examples/social_feed.py does it."""
 
     async def load(_: str) -> dict[str, float]:
         return {"a": 1}

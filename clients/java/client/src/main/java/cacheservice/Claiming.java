@@ -151,7 +151,7 @@ final class Claiming<T> {
     return true;
   }
 
-  /** Follows "Within a process" in docs/reference/client-protocol.md. The counts are of the loads that were waited for. */
+  /** Follows "Within a process" in clients/conformance/PROTOCOL.md. The counts are of the loads that were waited for. */
   private void loadLocally(int unshared, int slowFailures) {
     if (result.isDone() || nodes.isClosed()) return; // A close may fail the call to the node before it fails the result.
     var own = new LocalLoads.Load();

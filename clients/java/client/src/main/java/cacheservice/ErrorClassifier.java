@@ -10,7 +10,7 @@ import java.util.NoSuchElementException;
 
 /**
  * Says what a loader's error means, and so whether an old value may replace it. The client asks about the error and
- * then about its causes. See "Which error decides" in docs/reference/loading.md.
+ * then about its causes. See "Which error decides" in docs/guides/caching-functions.md.
  */
 @FunctionalInterface
 public interface ErrorClassifier {

@@ -9,7 +9,7 @@ import java.util.Set;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
-/** Decides the kind of a loader's error, by "Which error decides" in docs/reference/loading.md. */
+/** Decides the kind of a loader's error, by "Which error decides" in docs/guides/caching-functions.md. */
 record ErrorKinds(List<ErrorClassifier> classifiers) {
   private static final int MAX_DEPTH = 16;
   // By name, because some of these libraries may be absent.

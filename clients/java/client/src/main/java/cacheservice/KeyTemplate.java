@@ -13,7 +13,7 @@ import java.util.regex.Pattern;
 
 /**
  * Fills a template such as {@code product:{id}:{locale}} as the clients of all languages do, so that different values
- * never give the same key. See "Keys from templates" in docs/reference/client-protocol.md.
+ * never give the same key. See "Keys from templates" in clients/conformance/PROTOCOL.md.
  *
  * <p>A value is null, text, a number, a boolean, a {@code byte[]}, a UUID, or an enum constant, whose name is written.
  *

@@ -167,7 +167,7 @@ final class Nodes {
     }));
   }
 
-  /** The attempts of one call, by "Retries" and "Order of writes" in docs/reference/client-protocol.md. */
+  /** The attempts of one call, by "Retries" and "Order of writes" in clients/conformance/PROTOCOL.md. */
   private final class Call<Q, R> extends ClientStreamTracer.Factory {
     final CompletableFuture<R> result = newFuture();
     final long id = ThreadLocalRandom.current().nextLong(1, 1L << 61), start = System.nanoTime(), limit;

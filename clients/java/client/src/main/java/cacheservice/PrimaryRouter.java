@@ -16,7 +16,7 @@ import java.util.function.*;
 import java.util.logging.Logger;
 import java.util.stream.*;
 
-/** A channel that sends each unary call with a {@code key} to that key's primary. See docs/reference/stubs.md. */
+/** A channel that sends each unary call with a {@code key} to that key's primary. See clients/stubs/README.md. */
 public final class PrimaryRouter extends Channel implements AutoCloseable {
   private static final Set<String> READS =
       Set.of("Get", "HashGet", "ListRange", "SetContains", "SetMembers", "SortedSetRange", "SortedSetScores");
@@ -122,7 +122,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
 
   private synchronized void probe() { links.values().forEach(Link::probeIfInDoubt); }
 
-  /** The ring of docs/reference/client-protocol.md. It is a circle, so signed order gives the same successors. */
+  /** The ring of clients/conformance/PROTOCOL.md. It is a circle, so signed order gives the same successors. */
   static final class Ring {
     private final long epoch;
     private final long[] tokens;

@@ -9,7 +9,7 @@ import java.util.zip.DataFormatException;
 import java.util.zip.DeflaterOutputStream;
 import java.util.zip.Inflater;
 
-/** The stored form of values, as under "Values" in docs/reference/client-protocol.md. */
+/** The stored form of values, as under "Values" in clients/conformance/PROTOCOL.md. */
 final class Values {
   private static final ByteString COMPRESSED = ByteString.fromHex("C143537A"), UNCHANGED = ByteString.fromHex("C143533D");
   private static final int MAX_BYTES = 64 << 20;

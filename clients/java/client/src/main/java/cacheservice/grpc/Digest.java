@@ -12,7 +12,7 @@ import java.util.Comparator;
 import java.util.List;
 import java.util.Set;
 
-/** The text of {*}, by "Interceptors for gRPC servers" in docs/reference/client-protocol.md. */
+/** The text of {*}, by "Interceptors for gRPC servers" in clients/conformance/PROTOCOL.md. */
 final class Digest {
   private static final int MAX_BYTES = 65_536, MAX_DEPTH = 100;
 

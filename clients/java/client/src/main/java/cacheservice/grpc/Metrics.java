@@ -3,7 +3,7 @@ package cacheservice.grpc;
 import io.opentelemetry.api.OpenTelemetry;
 import io.opentelemetry.api.common.Attributes;
 
-/** The metrics of docs/reference/grpc-services.md. Only {@link #of} needs OpenTelemetry on the class path. */
+/** The metrics of docs/guides/grpc-services.md. Only {@link #of} needs OpenTelemetry on the class path. */
 class Metrics {
   void count(boolean isCached, String method, String outcome) {}
   void pending(int change) {}

@@ -14,7 +14,7 @@ import java.util.*;
 
 /**
  * Marks a stored response with the shape of its message, so that an entry of another release is a miss. See
- * "Interceptors for gRPC servers" in docs/reference/client-protocol.md.
+ * "Interceptors for gRPC servers" in clients/conformance/PROTOCOL.md.
  */
 final class Shape {
   /** That of a fixed64 with the number 19,000, which no message may use. The value thus still parses. */
