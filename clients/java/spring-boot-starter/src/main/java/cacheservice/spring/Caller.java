@@ -33,17 +33,32 @@ final class Caller {
   /** The caller for which this thread goes on. */
   private static final ThreadLocal<Caller> RESUMED = new ThreadLocal<>();
   private static final ThreadLocal<Runnable> TASK = new ThreadLocal<>();
+  private static final Runnable UNDECORATED = () -> TASK.get().run();
 
   private final Thread thread = Thread.currentThread();
   /** So does the thread that goes on for an event loop, or there would be one for each of its requests. */
   private final boolean cannotWait = isEventLoop() || RESUMED.get() != null && RESUMED.get().cannotWait;
-  private final LocaleContext locale = LocaleContextHolder.getLocaleContext();
-  private final UnaryOperator<Runnable> propagation = MICROMETER ? Micrometer.capture() : UnaryOperator.identity();
-  private Runnable decorated = () -> TASK.get().run();
+  private final LocaleContext locale;
+  private final UnaryOperator<Runnable> propagation;
+  private Runnable decorated = UNDECORATED;
 
   /** Must be created in the caller's thread, where the decorators read its variables. */
   Caller(List<TaskDecorator> decorators) {
+    this(LocaleContextHolder.getLocaleContext(), MICROMETER ? Micrometer.capture() : UnaryOperator.identity());
     for (TaskDecorator decorator : decorators) decorated = decorator.decorate(decorated);
+  }
+
+  private Caller(LocaleContext locale, UnaryOperator<Runnable> propagation) {
+    this.locale = locale;
+    this.propagation = propagation;
+  }
+
+  /**
+   * Lets this thread, which subscribes to the caller's publisher, wait and run the method in the caller's place.
+   * A decorator prevents that: it may clear its variables afterwards, which the subscriber still needs.
+   */
+  Caller forSubscriber() {
+    return Thread.currentThread() == thread || decorated != UNDECORATED ? this : new Caller(locale, propagation);
   }
 
   static boolean isEventLoop() {

@@ -100,10 +100,10 @@ final class Load {
 
   /** Ends the lease with a reservation if the value may contain uncommitted changes. Call it where the method has run. */
   private CompletableFuture<Object> admit(CompletableFuture<Object> loading) {
-    Writes writes = transaction == null || loading.isCompletedExceptionally() ? Writes.NONE : transaction.writes();
-    if (writes == Writes.NONE) return loading;
+    if (transaction == null || loading.isCompletedExceptionally()) return loading;
     Claim<?> claim = Claim.current().orElseThrow();
-    return loading.thenCompose(value -> hold(claim, value, writes).thenApply(unused -> value));
+    return transaction.writesSeenBy(loading).thenCompose(writes ->
+        writes == Writes.NONE ? loading : loading.thenCompose(value -> hold(claim, value, writes).thenApply(unused -> value)));
   }
 
   private CompletableFuture<Void> hold(Claim<?> claim, Object value, Writes writes) {

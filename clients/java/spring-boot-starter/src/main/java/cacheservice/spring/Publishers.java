@@ -26,7 +26,7 @@ final class Publishers {
           Context enclosing = subscriber.getOrDefault(Publishers.class, Context.current());
           Context previous = enclosing.attach();
           try {
-            return Mono.fromFuture(load.apply(reactive != null ? reactive : cache.transaction()).getAsync(caller, () ->
+            return Mono.fromFuture(load.apply(reactive != null ? reactive : cache.transaction()).getAsync(caller.forSubscriber(), () ->
                 loader.contextWrite(own -> own.putAll(subscriber).put(Publishers.class, Context.current())).toFuture()));
           } finally {
             enclosing.detach(previous);

@@ -7,13 +7,17 @@ import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.reactive.TransactionContext;
 import org.springframework.transaction.reactive.TransactionSynchronization;
 import org.springframework.transaction.reactive.TransactionSynchronizationManager;
+import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 import reactor.core.publisher.Mono;
 import reactor.core.scheduler.Schedulers;
 import reactor.util.context.ContextView;
 
-/** Follows a transaction in a subscriber's context, as that of R2DBC. Its connection is not asked what it has written. */
+/** Follows a transaction in a subscriber's context, as that of R2DBC. */
 final class ReactiveTransactions implements TransactionSynchronization, Ordered {
+  private static final boolean R2DBC =
+      ClassUtils.isPresent("org.springframework.r2dbc.connection.ConnectionHolder", ReactiveTransactions.class.getClassLoader());
+
   private final TransactionContext context;
   private final Transaction transaction;
 
@@ -24,7 +28,8 @@ final class ReactiveTransactions implements TransactionSynchronization, Ordered 
         isolation != null && isolation == TransactionDefinition.ISOLATION_READ_UNCOMMITTED
             ? Writes.SOME
             : context.isCurrentTransactionReadOnly() ? Writes.NONE : Writes.UNKNOWN;
-    transaction = new Transaction(evictions, () -> writes);
+    boolean asks = R2DBC && writes == Writes.UNKNOWN;
+    transaction = new Transaction(evictions, () -> writes, asks ? () -> R2dbcWrites.of(context).toFuture() : null);
   }
 
   /** Returns null outside a transaction. */

@@ -3,6 +3,7 @@ package cacheservice.spring;
 import cacheservice.Reservation;
 import cacheservice.ValueCodec;
 import java.util.*;
+import java.util.concurrent.CompletableFuture;
 import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
 import org.springframework.cache.Cache.ValueWrapper;
@@ -40,14 +41,27 @@ final class Transaction {
 
   final Evictions evictions;
   private final Supplier<Writes> writes;
+  private final Supplier<CompletableFuture<Writes>> laterWrites;
   private Set<String> keys = new LinkedHashSet<>(), prefixes = new LinkedHashSet<>();
   private Map<String, Held> held = new LinkedHashMap<>();
   private long heldBytes;
   private boolean isWhole = true, hasEnded;
 
   Transaction(Evictions evictions, Supplier<Writes> writes) {
+    this(evictions, writes, null);
+  }
+
+  /** @param laterWrites asks a database without blocking, from any thread; null if only {@code writes} can tell */
+  Transaction(Evictions evictions, Supplier<Writes> writes, Supplier<CompletableFuture<Writes>> laterWrites) {
     this.evictions = evictions;
     this.writes = writes;
+    this.laterWrites = laterWrites;
+  }
+
+  /** Tells what a load may have seen. Call it in the thread in which its method has run. */
+  CompletableFuture<Writes> writesSeenBy(CompletableFuture<?> loading) {
+    if (laterWrites != null) return loading.thenCompose(value -> laterWrites.get());
+    return CompletableFuture.completedFuture(writes());
   }
 
   /** May ask the database. */

@@ -17,6 +17,10 @@ import org.springframework.util.ClassUtils;
 
 /** Finds out whether a query in this thread's transaction can see changes that are not committed. */
 final class UncommittedWrites {
+  static final String IS_POSTGRES =
+      "SELECT version() LIKE 'PostgreSQL %' AND version() NOT LIKE 'PostgreSQL 9.%' AND version() NOT LIKE 'PostgreSQL 8.%'"
+          + " AND version() NOT LIKE '%-YB-%'";
+  static final String POSTGRES_HAS_WRITTEN = "SELECT txid_current_if_assigned() IS NOT NULL";
   private static final boolean JDBC = isPresent("org.springframework.jdbc.datasource.ConnectionHolder");
   private static final boolean JPA =
       isPresent("org.springframework.orm.jpa.EntityManagerHolder") && isPresent("jakarta.persistence.EntityManager");
@@ -79,11 +83,8 @@ final class UncommittedWrites {
       return "SELECT CONTAINS_UNCOMMITTED FROM INFORMATION_SCHEMA.SESSIONS WHERE SESSION_ID = SESSION_ID()";
     }
     // Other databases use this name too. A query that they lack would abort the transaction, and YugabyteDB assigns no ids.
-    boolean isPostgres =
-        database.getDatabaseProductName().equals("PostgreSQL")
-            && database.getDatabaseMajorVersion() >= 10
-            && holds(connection, "SELECT version() LIKE 'PostgreSQL %' AND version() NOT LIKE '%-YB-%'");
-    return isPostgres ? "SELECT txid_current_if_assigned() IS NOT NULL" : "";
+    boolean isPostgres = database.getDatabaseProductName().equals("PostgreSQL") && holds(connection, IS_POSTGRES);
+    return isPostgres ? POSTGRES_HAS_WRITTEN : "";
   }
 
   private static boolean holds(Connection connection, String query) throws SQLException {

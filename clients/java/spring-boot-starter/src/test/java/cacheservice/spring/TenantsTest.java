@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assumptions.assumeTrue;
 import static org.springframework.transaction.annotation.Propagation.REQUIRES_NEW;
 
 import com.zaxxer.hikari.HikariDataSource;
+import io.r2dbc.spi.ConnectionFactories;
 import java.util.*;
 import java.util.concurrent.*;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -23,11 +24,15 @@ import org.springframework.dao.DataAccessException;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.r2dbc.connection.R2dbcTransactionManager;
+import org.springframework.r2dbc.core.DatabaseClient;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.reactive.TransactionalOperator;
 import org.springframework.transaction.support.TransactionTemplate;
 import reactor.core.publisher.Mono;
+import reactor.core.scheduler.Schedulers;
 
 /** An application on PostgreSQL, whose two tenants have a schema each. A thread-local variable chooses between them. */
 @Timeout(300)
@@ -63,6 +68,9 @@ public class TenantsTest {
 
     @Cacheable(cacheNames = "accounts", key = KEY) @CacheEvict(cacheNames = "other", condition = "false")
     public CompletableFuture<Account> withTwoAnnotations(int id) { return future(id); }
+
+    @Cacheable(cacheNames = "reactive", key = "#id")
+    public Mono<String> reactive(int id, Mono<String> query) { return query; }
 
     public Account change(int id, boolean isDoomed) {
       return query("UPDATE account SET version = version + 1, doomed = ? WHERE id = ? RETURNING current_schema, version, doomed", isDoomed, id);
@@ -104,6 +112,7 @@ public class TenantsTest {
 
   static final Map<String, HikariDataSource> POOLS = new HashMap<>();
   static Process postgres;
+  static String port;
   static ConfigurableApplicationContext application;
   static Accounts accounts;
   static TransactionTemplate transactions;
@@ -111,7 +120,7 @@ public class TenantsTest {
   @BeforeAll
   static void start() throws Exception {
     postgres = Node.python("postgres.py");
-    String port = postgres.inputReader().readLine();
+    port = postgres.inputReader().readLine();
     assumeTrue(port != null || System.getenv("CI") != null, "PostgreSQL has not started");
     for (String tenant : TENANTS) {
       var pool = new HikariDataSource();
@@ -159,6 +168,36 @@ public class TenantsTest {
     });
     assertThat(QUERIES).hasValue(1);
     assertThat(accounts.find(11)).isEqualTo(new Account("acme", 2, false));
+  }
+
+  @Test
+  void aReactiveTransactionSharesItsLoadUntilItHasWritten() {
+    var database = ConnectionFactories.get("r2dbc:postgresql://postgres@127.0.0.1:" + port + "/postgres");
+    var sql = DatabaseClient.create(database);
+    Mono<String> query = sql.sql("SELECT doomed::text FROM acme.account WHERE id = 13").mapValue(String.class).one();
+    Mono<String> own = Mono.just("own");
+    var seen = TransactionalOperator.create(new R2dbcTransactionManager(database)).execute(status -> {
+      status.setRollbackOnly();
+      return accounts.reactive(1, query)
+          .concatWith(elsewhere(accounts.reactive(1, own)))
+          .concatWith(sql.sql("UPDATE acme.account SET doomed = true WHERE id = 13").then().then(accounts.reactive(2, query)))
+          .concatWith(elsewhere(accounts.reactive(2, own)));
+    });
+    assertThat(seen.collectList().block()).containsExactly("false", "false", "true", "own");
+  }
+
+  private static <T> Mono<T> elsewhere(Mono<T> call) {
+    return Mono.fromCallable(call::block).subscribeOn(Schedulers.boundedElastic());
+  }
+
+  @Test
+  void aPublisherLoadsInTheThreadOfItsSubscriber() {
+    Mono<String> where = accounts.reactive(3, Mono.fromCallable(() -> TENANT.get() + " " + Thread.currentThread().getName()));
+    var loaded = CompletableFuture.supplyAsync(() -> {
+      TENANT.set("globex");
+      return where.block();
+    }, task -> new Thread(task, "subscriber").start());
+    assertThat(loaded.join()).isEqualTo("globex subscriber");
   }
 
   @Test
