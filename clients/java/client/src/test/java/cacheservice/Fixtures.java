@@ -25,12 +25,12 @@ public final class Fixtures {
     return objects;
   }
 
-  /** No lease expires, so one that is not ended stalls its key until the test fails. */
+  /** No lease expires, so one that is not ended stalls its key until the test fails. Thousands of callers can wait. */
   public static synchronized String address() {
     var script = """
         import sys
         from cacheservice.testing import LocalCluster
-        with LocalCluster(1, lease_seconds=3600, slow_failure_seconds=3600) as cluster:
+        with LocalCluster(1, lease_seconds=3600, slow_failure_seconds=3600, max_in_flight=8000) as cluster:
             print(cluster.addresses[0], flush=True)
             sys.stdin.read()
         """;
