@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import filterfalse
 from typing import Any, Final, TypeVar
@@ -124,6 +124,32 @@ def _in_transactions() -> list[_Connection]:
             own = vars(wrapper)
             found.append(own.get("_cacheservice") or own.setdefault("_cacheservice", _Connection(wrapper)))
     return found
+
+
+@contextmanager
+def watching_queries() -> Iterator[Callable[[], bool]]:
+    """Surrounds a loader or writer of the client. The result tells afterwards if its value is private.
+
+    A loader that makes no query in a transaction, such as one that calls a service, is cached as usual.
+    """
+    owners = _in_transactions()
+    begun, queried = [each for each in owners if each.has_begun], set[_Connection]()
+
+    def note(owner: _Connection, execute: Callable[..., Any], *arguments: Any) -> Any:
+        queried.add(owner)
+        return execute(*arguments)
+
+    with ExitStack() as watches:
+        for owner in owners:
+            watches.enter_context(owner.wrapper.execute_wrapper(partial(note, owner)))
+        yield lambda: any(each.reads(is_new=each not in begun).are_private for each in queried)
+
+
+def after_commits(call: Callable[[], object]) -> None:
+    """Makes the call after each `atomic` block that is open. Django logs its error, and runs later hooks."""
+    for each in _in_transactions():
+        if each.wrapper.in_atomic_block:
+            each.wrapper.on_commit(call, robust=True)
 
 
 class Transactions:

@@ -1,8 +1,8 @@
 """What a database transaction still has to do to the cache when it ends.
 
 A value that waits for the commit is stored only if its key is unchanged. A key with an entry has a version to
-tell that. For a missing key, the shortest lease without a permit serves: once it has expired it holds nobody
-up, and its token still stores unless the key was written, deleted or invalidated (driver.proto).
+tell that. For a missing key, a lease that expires at once serves: its token still stores unless the key was
+written, deleted or invalidated (driver.proto). Nodes that do not know `watches` give the shortest lease.
 """
 
 from __future__ import annotations
@@ -11,15 +11,17 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import filterfalse
 from typing import Any, Final, NamedTuple
 
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.commands import Commands
 from cacheservice.contrib.django_lock import HOLDER_MARK
 from cacheservice.contrib.key_patterns import KeyPattern
+from cacheservice.contrib.name_set import NameSet
 from cacheservice.contrib.shared_client import SharedClient
 from cacheservice.driver.v1 import driver_pb2 as pb
-from cacheservice.errors import CacheServiceError, PermissionDenied
+from cacheservice.errors import CacheServiceError, PermissionDenied, ResourceExhausted, format_key
 from cacheservice.limits import MIN_LEASE_SECONDS
 from cacheservice.v1.cache_pb2 import SET_OUTCOME_STORED
 from cacheservice.v1.explain_pb2 import ExplainRequest
@@ -27,7 +29,9 @@ from cacheservice.v1.explain_pb2 import ExplainRequest
 ADDED: Final = "django:add"
 """The tag of the entries of `add`. They serve as locks and counters, and are no copies of rows."""
 MAX_BYTES: Final = 64 * 1024 * 1024
-"""Limit of the values that wait for one commit. Further writes become deletions."""
+"""Limit of the keys and values that wait for one commit. Further writes become deletions."""
+_WRITE_BYTES: Final = 400
+_KEYS_PER_CALL: Final = 1_000
 _DELETE_ATTEMPTS: Final = 3
 _NO_LOAD_SECONDS: Final = 0.001
 """Nodes would otherwise take the whole transaction for the load, and refresh the value early."""
@@ -60,10 +64,10 @@ class PendingChanges:
     def __init__(self, shared: SharedClient, scope: str) -> None:
         self.writes: dict[str, Write] = {}
         self._shared, self._scope = shared, scope
-        self._deleted: set[str] = set()
+        self._deleted = NameSet()
         self._patterns: dict[str, tuple[KeyPattern, Callable[[], object]]] = {}
         """Each with the call that deletes all its keys."""
-        self._rewritten: set[str] = set()
+        self._rewritten = NameSet()
         """The keys that were stored at once after a pattern had deleted them."""
         self._bytes = 0
 
@@ -74,9 +78,15 @@ class PendingChanges:
         )
 
     def write(self, key: str, write: Write) -> None:
-        self._bytes += len(write.data) - len(self.writes.get(key, _NOTHING).data)
-        self.writes[key] = write
-        if self._bytes > MAX_BYTES:
+        """Raises ResourceExhausted if a retained value does not fit, since no deletion can stand for it."""
+        needed = self._bytes + _size(key, write) - _size(key, self.writes.get(key, _NOTHING))
+        if needed > MAX_BYTES and write.watch is None:
+            raise ResourceExhausted(
+                f"{format_key(key)} does not fit into the {MAX_BYTES:,} bytes that may wait for one commit:"
+                " use smaller transactions"
+            )
+        self.writes[key], self._bytes = write, needed
+        if needed > MAX_BYTES:
             self._give_up(key)
 
     def note_stored(self, key: str) -> None:
@@ -93,7 +103,8 @@ class PendingChanges:
 
     def note_deleted_matching(self, pattern: KeyPattern, delete: Callable[[], object]) -> None:
         self.note_deleted(list(filter(pattern.matches, self.writes)))
-        self._rewritten = {key for key in self._rewritten if not pattern.matches(key)}
+        rewritten, self._rewritten = self._rewritten, NameSet()
+        self._rewritten.update(filterfalse(pattern.matches, rewritten))
         self._patterns[pattern.text] = pattern, delete
 
     def roll_back(self, savepoint: int) -> None:
@@ -103,7 +114,7 @@ class PendingChanges:
 
     def _take(self, key: str) -> Write:
         write = self.writes.pop(key, _NOTHING)
-        self._bytes -= len(write.data)
+        self._bytes -= _size(key, write)
         return write
 
     def _give_up(self, key: str) -> None:
@@ -127,7 +138,7 @@ class PendingChanges:
             work = partial(pattern.delete, remove=self._delete_unless_rewritten)
             if shared.call([scope], work, None) is None:
                 delete()
-        if deleted := list(self._deleted):
+        for deleted in self._deleted.parts(_KEYS_PER_CALL):
             left = shared.call(deleted, partial(_delete_present, deleted), deleted)
             if left:
                 shared.delete_many(left, scope)
@@ -165,9 +176,13 @@ class PendingChanges:
 _NOTHING: Final = Write(b"", 0, None, 0)
 
 
+def _size(key: str, write: Write) -> int:
+    return 0 if write is _NOTHING else _WRITE_BYTES + len(key) + len(write.data)
+
+
 def watch(shared: SharedClient, keys: Collection[str]) -> dict[str, Watch]:
     async def work(cache: Commands[bytes]) -> list[Any]:
-        lease = pb.LeaseOptions(unbraked=True, joins_query=True)
+        lease = pb.LeaseOptions(unbraked=True, joins_query=True, watches=True)
         reads = [pb.GetRequest(key=key, lease=lease, lease_seconds=MIN_LEASE_SECONDS) for key in keys]
         results = await _execute(reads, cache)
         if results and all(isinstance(each, CacheServiceError) for each in results):

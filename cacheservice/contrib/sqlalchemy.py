@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from sqlalchemy import Connection, event
@@ -15,19 +14,15 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only
 
 from cacheservice import Client, SyncClient
-from cacheservice.client.commands import parts
 from cacheservice.client.values.arguments import checked_texts
 from cacheservice.client.values.keys import checked_keys
 from cacheservice.contrib.isolation import Isolation, has_begun
-from cacheservice.errors import CacheServiceError
-from cacheservice.limits import MAX_INVALIDATED_TAGS
+from cacheservice.contrib.removals import Outdated, TaskRemovals, ThreadRemovals
 
 __all__ = ["SessionCache"]
 
 Arguments = ParamSpec("Arguments")
 T = TypeVar("T")
-
-_log = logging.getLogger(__name__)
 
 _INFO: Final = "cacheservice"
 """Our key in the `info` of sessions and connections."""
@@ -38,8 +33,8 @@ class _Transaction:
 
     def __init__(self) -> None:
         self.connections: list[Connection] = []
-        self.has_flushed = False
-        self.outdated: dict[SessionCache, tuple[set[str], set[str]]] = {}
+        self.has_flushed = self.has_committed = False
+        self.outdated: dict[SessionCache, Outdated] = {}
         """The keys and the tags to remove when it ends."""
 
 
@@ -58,22 +53,21 @@ class SessionCache:
 
     def __init__(self, cache: Client[Any] | SyncClient[Any]) -> None:
         self._cache = cache
-        self._removals: set[asyncio.Task[None]] = set()
+        self._removals = TaskRemovals(cache) if isinstance(cache, Client) else ThreadRemovals(cache)
 
     def invalidate(self, session: Any, *keys: str, tags: Iterable[str] = ()) -> None:
         """Removes the keys, and the entries with the tags, when the session's transaction has ended.
 
         It does so after a rollback too, because a commit may have succeeded although its connection broke.
         Outside a transaction, it also removes them now, and begins one, as a statement would.
-        A failure is logged: the transaction has committed, and its caller must not repeat it.
+        A server or a job worker repeats a removal that fails. Any other process gets the error from its
+        `commit`, although the database has committed.
         """
-        own, named = _session(session), (set(checked_keys(keys)), set(checked_texts("tags", tags, "tag")))
+        own, named = _session(session), (checked_keys(keys), checked_texts("tags", tags, "tag"))
         if not own.in_transaction():  # The change may have been committed already, or may be still to come.
             own.begin()
-            self._remove(*named, may_await=False)
-        outdated_keys, outdated_tags = _transaction(own).outdated.setdefault(self, (set(), set()))
-        outdated_keys |= named[0]
-        outdated_tags |= named[1]
+            self._remove(Outdated().add(*named), may_await=False)
+        _transaction(own).outdated.setdefault(self, Outdated()).add(*named)
 
     def cached(
         self, key: str, *, ignore: Iterable[str] = (), **options: Any
@@ -95,37 +89,13 @@ class SessionCache:
 
         return decorate
 
-    def _remove(self, keys: set[str], tags: set[str], *, may_await: bool = True) -> None:
-        cache = self._cache
-        calls: list[Callable[[], Any]] = [functools.partial(cache.delete_many, keys)] if keys else []
-        calls += [
-            functools.partial(cache.invalidate_tag, *part) for part in parts([*tags], MAX_INVALIDATED_TAGS)
-        ]
-        if isinstance(cache, Client):
-            self._removals.add(task := asyncio.create_task(_call_all(calls)))
-            task.add_done_callback(self._removals.discard)
+    def _remove(self, outdated: Outdated, *, may_await: bool = True, may_raise: bool = True) -> None:
+        if isinstance(self._removals, TaskRemovals):
+            task = self._removals.start(outdated, may_raise=may_raise and may_await)
             if may_await:  # The shield completes them even if the request is cancelled.
                 await_only(asyncio.shield(task))
-            return
-        for call in calls:
-            with _logging_failure():
-                call()
-
-
-async def _call_all(calls: Iterable[Callable[[], Awaitable[object]]]) -> None:
-    for call in calls:
-        with _logging_failure():
-            await call()
-
-
-@contextmanager
-def _logging_failure() -> Iterator[None]:
-    try:
-        yield
-    except CacheServiceError as error:
-        _log.error(
-            "old values may be served until they expire, because an invalidation has failed: %s", error
-        )
+        else:
+            self._removals.run(outdated, may_raise=may_raise)
 
 
 def _wrap(function: Any, find: Callable[..., Any], through_cache: Callable[[Any], Any]) -> Any:
@@ -252,9 +222,15 @@ def _note_flush(session: Session, _context: object) -> None:
     _transaction(session).has_flushed = True
 
 
+@event.listens_for(Session, "after_commit")
+def _note_commit(session: Session) -> None:
+    _transaction(session).has_committed = not session.in_nested_transaction()
+
+
 @event.listens_for(Session, "after_transaction_end")
 def _invalidate(session: Session, transaction: SessionTransaction) -> None:
     """Not `after_commit`, which also fires when a savepoint is released."""
     if transaction.parent is None and (ended := session.info.pop(_INFO, None)):
-        for cache, (keys, tags) in ended.outdated.items():
-            cache._remove(keys, tags)  # noqa: SLF001
+        with ExitStack() as each_despite_errors:
+            for cache, outdated in ended.outdated.items():  # An error would hide the cause of a rollback.
+                each_despite_errors.callback(cache._remove, outdated, may_raise=ended.has_committed)  # noqa: SLF001

@@ -259,6 +259,7 @@ class LeaseOptions(_message.Message):
     CANNOT_WAIT_FIELD_NUMBER: _builtins.int
     NEEDS_PERMIT_FIELD_NUMBER: _builtins.int
     WAITING_NODE_FIELD_NUMBER: _builtins.int
+    WATCHES_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -302,6 +303,10 @@ class LeaseOptions(_message.Message):
     """True: the load needs a permit although the read has in_loader, because no enclosing load has the same origin."""
     waiting_node: _builtins.str
     """Only between nodes: the node at which the caller waits. The key's primary tells it when to read again."""
+    watches: _builtins.bool
+    """True: the caller only wants to store a value later if the key is unchanged. The lease expires at once, so nobody
+    waits for it, and its token stores like that of any expired lease.
+    """
     def __init__(
         self,
         *,
@@ -318,10 +323,11 @@ class LeaseOptions(_message.Message):
         cannot_wait: _builtins.bool = ...,
         needs_permit: _builtins.bool = ...,
         waiting_node: _builtins.str = ...,
+        watches: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_wait", b"cannot_wait", "exclusive", b"exclusive", "joins_query", b"joins_query", "needs_permit", b"needs_permit", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms", "waiting_node", b"waiting_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_wait", b"cannot_wait", "exclusive", b"exclusive", "joins_query", b"joins_query", "needs_permit", b"needs_permit", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms", "waiting_node", b"waiting_node", "watches", b"watches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

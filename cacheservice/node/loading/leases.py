@@ -52,6 +52,7 @@ from cacheservice.node.operations import (
     SHORT_FIRST,
     TO_LOAD,
     TOKENLESS,
+    WATCHES,
     AwaitedLoad,
     ErrorKind,
     Get,
@@ -297,6 +298,8 @@ class Leases:
         # A loader that keeps its process from renewing causes one more load, and not one each second.
         is_short = wanted & SHORT_FIRST and (expired_at is None or expired_at + lease_ms < now)
         expires_at = now + (min(lease_ms, SHORT_LEASE_MS) if is_short else lease_ms)
+        if wanted & WATCHES:
+            expires_at = now
         self._last_number += 1
         load = _Load(self._new_token(), self._last_number, now, expires_at, now + (lease_ms << running))
         load.is_exclusive, load.is_inherited = wanted & EXCLUSIVE > 0, ticket > BLANK_TICKET

@@ -19,6 +19,7 @@ from cacheservice.node.operations import (
     TO_COPY,
     TOKENLESS,
     VERIFIES,
+    WATCHES,
     CollectionRead,
     CollectionWritten,
     Delete,
@@ -441,6 +442,8 @@ def _fill_get_request(request: driver_pb2.GetRequest, operation: Get) -> None:
             request.lease.tokenless = True
         if operation.lease & CANNOT_WAIT:
             request.lease.cannot_wait = True
+        if operation.lease & WATCHES:
+            request.lease.watches = True
         if operation.lease & JOINS_QUERY:
             request.lease.joins_query = True
         if query_id := operation.lease >> QUERY_SHIFT:

@@ -15,12 +15,15 @@ from urllib.parse import urlsplit
 import django
 import grpc
 import pymysql
+import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.cache import cache, caches
 from django.db import connections, transaction
 from django.test import TestCase
 
+from cacheservice import SyncClient
+from cacheservice.errors import ResourceExhausted
 from cacheservice.testing import wait_until
 from cacheservice.v1.explain_pb2 import ExplainRequest
 from cacheservice.v1.explain_pb2_grpc import ExplainServiceStub
@@ -269,10 +272,62 @@ class Rules(Shop):
 
     def test_a_value_beyond_the_limit_is_an_eviction(self):
         cache.set("b", "old")
-        with patch("cacheservice.contrib.pending_changes.MAX_BYTES", 150), self.atomic():
+        with patch("cacheservice.contrib.pending_changes.MAX_BYTES", 700), self.atomic():
             self.update(4)
             cache.set_many({"a": "x" * 100, "b": "x" * 100})
         assert cache.get_many("ab") == {"a": "x" * 100}
+
+    def test_a_retained_value_beyond_the_limit_is_refused(self):
+        with patch("cacheservice.contrib.pending_changes.MAX_BYTES", 700), self.atomic():
+            self.update(4)
+            caches["retained"].set("a", "fits")
+            with pytest.raises(ResourceExhausted):
+                caches["retained"].set("a", "x" * 700)
+        assert caches["retained"].get("a") == "fits"
+
+    def test_deletions_beyond_the_limit_are_repeated(self):
+        with patch("cacheservice.contrib.name_set.MAX_BYTES", 0), self.atomic():
+            cache.delete_many(range(1_500))
+            self.change(4)
+            assert (elsewhere(self.price), self.price()) == (3, 4)
+        assert elsewhere(self.price) == 4
+
+    def test_the_clients_own_loads_share_no_uncommitted_rows(self):
+        client = self.enterContext(SyncClient(NODE, timeout=10))
+        client.invalidate_prefix("own:")
+        rates = iter([7, 8])
+
+        @client.cached("own:price")
+        def price() -> int:
+            return self.query()
+
+        @client.cached("own:rate")
+        def rate() -> int:
+            return next(rates)
+
+        with self.rolled_back():
+            self.update(0)
+            assert client.get_or_load_many(["own:many"], lambda keys: {keys[0]: b"%d" % self.query()})
+            assert (price(), elsewhere(price), client.get("own:many")) == (0, 3, None)
+            assert (rate(), elsewhere(rate)) == (7, 7)
+        with self.atomic():
+            self.update(4)
+            price.invalidate()
+            assert elsewhere(price) == 3
+        self.queries = 0
+        connections[self.using].close()  # SQLite counts the writes of a whole connection.
+        with self.atomic():
+            self.query("milk")
+            assert (price(), elsewhere(price), self.queries) == (4, 4, 2)
+
+    def test_a_write_through_in_a_transaction_evicts(self):
+        client = self.enterContext(SyncClient(NODE, timeout=10))
+        with self.atomic():
+            client.write_through("own:written", b"4", lambda *_: self.update(4))
+            assert elsewhere(client.get_or_load, "own:written", lambda _: b"%d" % self.query()) == b"3"
+        assert client.get("own:written") is None
+        client.write_through("own:written", b"5", lambda *_: self.update(5))
+        assert client.get("own:written") == b"5"
 
     def test_a_retained_key_is_never_deleted_for_a_put(self):
         retained = caches["retained"]

@@ -17,7 +17,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 from cacheservice import Client, SyncClient
+from cacheservice.contrib import removals
 from cacheservice.contrib.sqlalchemy import SessionCache
+from cacheservice.errors import CacheServiceError
+from cacheservice.testing import NodeProcess, wait_until
 from tests.unit.contrib.conftest import NOBODY
 
 KEY = "sqlalchemy:tea"
@@ -137,11 +140,42 @@ def test_a_snapshot_is_shared_only_if_the_load_has_begun_it(shop: Shop) -> None:
     assert len(shop.queries) == 2
 
 
-def test_a_failed_invalidation_is_logged_and_the_commit_stands(caplog: pytest.LogCaptureFixture) -> None:
-    with SyncClient(NOBODY, timeout=0.05) as client, Session() as session:
-        SessionCache(client).invalidate(session, KEY)
-        session.commit()
+def test_a_script_gets_the_error_of_an_invalidation_and_the_commit_stands(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(removals, "is_long_lived", lambda: False)
+    with SyncClient(NOBODY, timeout=0.05) as client:
+        shop.cache = SessionCache(client)
+        with pytest.raises(CacheServiceError):
+            shop.change(4)
+        with shop.sessions() as session:
+            with session.begin_nested():
+                assert session.get_one(Product, "tea").price == 4
+            shop.cache.invalidate(session, KEY)
     assert "an invalidation has failed" in caplog.text
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_server_repeats_a_failed_invalidation(
+    is_async: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(removals, "is_long_lived", lambda: True)
+    node = NodeProcess(tmp_path, "n1")
+    try:
+        with SyncClient(node.address, timeout=10) as other, SyncClient(node.address, timeout=0.3) as blocking:
+            async with Client(node.address, timeout=0.3) as client, AsyncSession() as session:
+                other.set(KEY, b"old", tags=["tea"])
+                other.set("other", b"old")
+                await session.begin()
+                SessionCache(client if is_async else blocking).invalidate(session, "other", tags=["tea"])
+                node.pause()
+                await session.commit()
+                node.resume()
+                await asyncio.to_thread(
+                    wait_until, lambda: not other.get_many([KEY, "other"]), "both are removed"
+                )
+    finally:
+        node.kill()
 
 
 @pytest.mark.parametrize("shop", ["sqlite"], indirect=True)

@@ -15,6 +15,7 @@ from cacheservice.node.operations import (
     EXCLUSIVE,
     SHORT_FIRST,
     TO_LOAD,
+    WATCHES,
     Get,
     GetOutcome,
     Lease,
@@ -43,6 +44,17 @@ def test_one_caller_is_given_the_lease_and_its_fill_is_for_all(at: Fixture) -> N
     assert at.set(b"loaded", lease_token=first.lease.token).stored
     assert (at.read().outcome, at.read().value, at.read().lease) == (GetOutcome.HIT, b"loaded", None)
     assert at.shard.loading.figures().held == 0
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_a_watch_holds_nobody_up_and_stores_if_the_key_is_unchanged(at: Fixture, is_written: bool) -> None:
+    watch, lease = reading.get(at.shard, Get("a", lease=TO_LOAD | WATCHES)).lease, at.read().lease
+    assert watch is not None
+    assert lease is not None
+    assert at.shard.loading._leases.stats.failed == 0
+    if is_written:
+        assert at.set(b"loaded", lease_token=lease.token).stored
+    assert at.set(b"committed", lease_token=watch.token).stored is not is_written
 
 
 def take_short(at: Fixture) -> bytes:

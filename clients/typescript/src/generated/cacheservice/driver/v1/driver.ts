@@ -132,6 +132,7 @@ export interface LeaseOptions {
   cannotWait: boolean;
   needsPermit: boolean;
   waitingNode: string;
+  watches: boolean;
 }
 
 export interface LoadFailure {
@@ -744,6 +745,7 @@ function createBaseLeaseOptions(): LeaseOptions {
     cannotWait: false,
     needsPermit: false,
     waitingNode: "",
+    watches: false,
   };
 }
 
@@ -787,6 +789,9 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.waitingNode !== "") {
       writer.uint32(106).string(message.waitingNode);
+    }
+    if (message.watches !== false) {
+      writer.uint32(112).bool(message.watches);
     }
     return writer;
   },
@@ -908,6 +913,14 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.waitingNode = reader.string();
             continue;
           }
+          case 14: {
+            if (tag !== 112) {
+              break;
+            }
+
+            message.watches = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -938,6 +951,7 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.cannotWait = object.cannotWait ?? false;
     message.needsPermit = object.needsPermit ?? false;
     message.waitingNode = object.waitingNode ?? "";
+    message.watches = object.watches ?? false;
     return message;
   },
 };
