@@ -52,7 +52,7 @@ settings:
   # transport: builtin
 
 # A volume for each pod, with snapshots of its entries: the cache has them again after all pods were gone
-# (docs/operations/persistence.md, which also says how to turn this on for a release that exists).
+# (docs/operations/persistence.md). To turn this on for a release that exists, see docs/operations/kubernetes.md#volumes.
 persistence:
   enabled: false
   # 2.5 times `memory`, or 3 times with a journal, lets entries have all unused memory: a node holds no more than its
