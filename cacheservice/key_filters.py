@@ -3,6 +3,9 @@
 A filter is a part of the invalidation's *pattern*: the prefix, a mark, and a JSON object. So it travels and
 is stored wherever a prefix is. A version without filters takes such a pattern for a prefix that no key has,
 and removes nothing. Files hold patterns, so the meaning of one must never change.
+
+A flush lists the namespaces that it spares, and a follower gives the shapes of its keys. Watchers and near
+caches hear of the whole prefix. A prefix can have 256 different filters within ten minutes.
 """
 
 from __future__ import annotations

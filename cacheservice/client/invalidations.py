@@ -6,6 +6,10 @@ A repeat leaves it nothing to remove. See "Failed invalidations" in docs/design/
 Only invalidations that may cover strict or journaled keys are repeated, until the client is closed. Other
 keys may still be removed late. That spares what is written afterwards, except after a partition, or for an
 edit within five seconds after a node joined.
+
+The repeat has no time limit. If the nodes refuse it, all writes of the client time out until the cause has
+ended, while reads and lock renewals go on. It also removes covered entries that other clients have written
+meanwhile. Closing the client ends it, so a successor that relies on the removal must invalidate again.
 """
 
 from __future__ import annotations

@@ -11,6 +11,11 @@ count too, like Elasticsearch's `cluster.initial_master_nodes`.
 
 A silent seed does not count if it has lost its vote before. Without a `data_dir` or strict keys, a closed
 port counts as a response.
+
+So a node without either that starts behind a firewall that rejects packets founds its own cluster. In the
+merge the later write wins, even for a counter or a lock. If all nodes start with empty folders, they found a
+new cluster. Strict namespaces may also begin anew if no remaining disk has been in use since the cluster
+first had three failure domains.
 """
 
 from __future__ import annotations

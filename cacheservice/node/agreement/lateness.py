@@ -7,6 +7,9 @@ A request is late after LATE_PERCENT of the replication timeout (peers.py), plus
 flight. Only a node's own lateness counts: a failed request is ignored if its caller's deadline left the node
 less than `failure_wait_ms`, unless the port is closed. For an invalidation's first round, two thirds of that
 suffice. A node is excluded only if the others are a majority, and have all keys.
+
+So `replication_timeout_seconds` must be raised if one zone is more than 150 ms from the others. An excluded
+node forwards its requests, and is tried again after 10 s, then after 20 s, and so on up to 320 s.
 """
 
 from __future__ import annotations

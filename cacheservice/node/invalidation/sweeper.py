@@ -4,6 +4,10 @@ A caller waits a moment for the sweep, because only a complete one can count the
 
 Beyond MAX_UNSWEPT_BYTES, a node refuses its clients' invalidations, and at twice as much those of other
 nodes.
+
+A node confirms after an eighth of the caller's time at the latest, so an invalidation succeeds at any size.
+Its count of removed entries is then too low, and the others count towards `max_memory` and quotas until they
+are swept.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ A forwarded read, or a write with a request id, is no longer awaited once a term
 request without a primary or a majority is routed again until nine tenths of its time have passed. It fails
 earlier only if none of the missing nodes can be merely stalled, or if this node serves as a minority. A write
 whose primary's disk is late is sent again, as after a failover.
+
+A read that asks for a lease, or a write without a request id, keeps waiting for a stalled node that it was
+sent to. If nodes stall in turn, it can miss the terms in which its key is served, and fail at its deadline.
 """
 
 from __future__ import annotations

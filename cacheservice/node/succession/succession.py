@@ -32,6 +32,13 @@ participants have accepted it (agreement.py). These are all the rules, in the wo
    write. The node brings the other entries back when it returns (given_up.py).
 9. Volatile keys that never evict wait for their nodes instead, for a limited time (noeviction.py).
 
+A side that has stopped in order loses if it can offer all its writes. Otherwise it wins, if the running nodes
+are a minority that can offer theirs. If neither can, the running nodes win, and a gradual flush begins. A
+side never wins over nodes that have had a later majority, so an old volume brings no deleted value back.
+
+Rule 6 waits only for disks that the members know to be in use. A node that joined while they were away, or
+went down before the last handoff, must run when `forget` is called, or its copies may be discarded.
+
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
 

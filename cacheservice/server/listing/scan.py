@@ -4,6 +4,11 @@ A scan is an export (export.py) of whole entries. Redis's cursor is an integer, 
 token, so SCAN visits the nodes one after the other instead. So does a scan with patterns.
 
 After the listing, both visit each member once more, to have it prune (node/replication/orphans.py).
+
+If a node fails, joins or restarts meanwhile, SCAN and KEYS start over. Scan lists all entries again if a node
+has ever evicted one, or a majority was missing; the third time, it names a node in `unreachable` instead. A
+script that lists keys has run, but fails if they have a new primary. While keys of the namespace are refused,
+or a node still reads its snapshot, Scan names a node in `unreachable`, and the others fail.
 """
 
 from __future__ import annotations
