@@ -1245,7 +1245,7 @@ class InvalidateTagRequest(_message.Message):
     """The tag or tags to invalidate. The call is UNAVAILABLE if a node neither confirms nor is excluded in time, or while
     journaled or strict keys are unavailable. A failed call may still remove entries later: where those may be journaled
     or strict, send no other write until a repeat has succeeded. See "Invalidations that fail" in
-    docs/reference/grpc-api.md.
+    clients/conformance/PROTOCOL.md.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

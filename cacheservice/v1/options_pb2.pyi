@@ -13,6 +13,14 @@ They take effect when the server has the interceptor of a client library, and me
 
 Keys and tags are templates. `{id}` or `{product.id}` stands for a field of the request that has a single number,
 string, bytes, bool or enum. `{{` and `}}` stand for braces. A policy that breaks a rule stops the server's start.
+
+Strings and integers are written as they are, an enum as its number, a bool as True or False, and bytes in
+hexadecimal. In a key, an unset field that tracks its presence is None, and so differs from its default value. If the
+handler treats such requests alike, invalidate them by a tag.
+
+A call bypasses the cache if its key has no `{*}` and its request has unknown fields, so deploy the server first. It
+also does if its key has `{*}` and its request exceeds 65,536 bytes, if its key would be that of another template, or
+if the nodes refuse the interceptor's client.
 """
 
 from collections import abc as _abc
@@ -104,7 +112,9 @@ Global___CachePolicy: _TypeAlias = CachePolicy  # noqa: Y015
 @_typing.final
 class InvalidationPolicy(_message.Message):
     """What is removed from the cache before a method's response is sent. That also happens if the handler fails, unless
-    its status is UNAUTHENTICATED or PERMISSION_DENIED.
+    its status is UNAUTHENTICATED or PERMISSION_DENIED. What the cache has not confirmed within half of the call's
+    remaining time is repeated in the background. If the handler fails after its caller has left, the database may still
+    commit, so the invalidation is repeated five seconds later.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

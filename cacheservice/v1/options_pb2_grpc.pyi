@@ -13,6 +13,14 @@ They take effect when the server has the interceptor of a client library, and me
 
 Keys and tags are templates. `{id}` or `{product.id}` stands for a field of the request that has a single number,
 string, bytes, bool or enum. `{{` and `}}` stand for braces. A policy that breaks a rule stops the server's start.
+
+Strings and integers are written as they are, an enum as its number, a bool as True or False, and bytes in
+hexadecimal. In a key, an unset field that tracks its presence is None, and so differs from its default value. If the
+handler treats such requests alike, invalidate them by a tag.
+
+A call bypasses the cache if its key has no `{*}` and its request has unknown fields, so deploy the server first. It
+also does if its key has `{*}` and its request exceeds 65,536 bytes, if its key would be that of another template, or
+if the nodes refuse the interceptor's client.
 """
 
 from collections import abc as _abc
