@@ -139,6 +139,11 @@ class DriverServiceServicer(object):
         """Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
         the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
         Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
+
+        It is no snapshot: an entry has the value that its primary held when the page was read, which replicas may not have
+        confirmed. Stale and negative entries are left out, so use Scan to find keys to delete. Reading counts neither as a
+        hit nor as a use for eviction, but each entry counts towards the application's requests_per_second. Each partition
+        costs a pass over each node's keys. A node keeps the version of a large collection for 30 seconds after each piece.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

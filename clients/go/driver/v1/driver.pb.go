@@ -1,5 +1,5 @@
 // For client libraries and tools: batches on a stream, the steps of loading, near caches, and copies of whole entries.
-// docs/reference/client-protocol.md says how to use it. The conventions of cacheservice/v1/cache.proto hold, and:
+// clients/conformance/PROTOCOL.md says how to use it. The conventions of cacheservice/v1/cache.proto hold, and:
 //
 //   - A type with the name of one in cacheservice.v1 extends it. It repeats that type's fields, which are described
 //     there, and numbers its own from 100. A node serves both rpcs of one name with the same handler.

@@ -1,5 +1,5 @@
 // For client libraries and tools: batches on a stream, the steps of loading, near caches, and copies of whole entries.
-// docs/reference/client-protocol.md says how to use it. The conventions of cacheservice/v1/cache.proto hold, and:
+// clients/conformance/PROTOCOL.md says how to use it. The conventions of cacheservice/v1/cache.proto hold, and:
 //
 //   - A type with the name of one in cacheservice.v1 extends it. It repeats that type's fields, which are described
 //     there, and numbers its own from 100. A node serves both rpcs of one name with the same handler.
@@ -70,6 +70,11 @@ type DriverServiceClient interface {
 	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
 	// Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
+	//
+	// It is no snapshot: an entry has the value that its primary held when the page was read, which replicas may not have
+	// confirmed. Stale and negative entries are left out, so use Scan to find keys to delete. Reading counts neither as a
+	// hit nor as a use for eviction, but each entry counts towards the application's requests_per_second. Each partition
+	// costs a pass over each node's keys. A node keeps the version of a large collection for 30 seconds after each piece.
 	Export(ctx context.Context, in *ExportRequest, opts ...grpc.CallOption) (*ExportResponse, error)
 	// CacheService.Get, with leases and tickets. A read that asks for a lease needs the rights `read` and `write`.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
@@ -256,6 +261,11 @@ type DriverServiceServer interface {
 	// Reads fresh entries by prefix and partition as columns, page by page. An entry that exists from the first page to
 	// the last appears exactly once, even if nodes fail or join; others at most once. Any node accepts any page token.
 	// Idempotent. UNAVAILABLE if entries have no primary or were lost; RESOURCE_EXHAUSTED beyond 32 exports on a node.
+	//
+	// It is no snapshot: an entry has the value that its primary held when the page was read, which replicas may not have
+	// confirmed. Stale and negative entries are left out, so use Scan to find keys to delete. Reading counts neither as a
+	// hit nor as a use for eviction, but each entry counts towards the application's requests_per_second. Each partition
+	// costs a pass over each node's keys. A node keeps the version of a large collection for 30 seconds after each piece.
 	Export(context.Context, *ExportRequest) (*ExportResponse, error)
 	// CacheService.Get, with leases and tickets. A read that asks for a lease needs the rights `read` and `write`.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
