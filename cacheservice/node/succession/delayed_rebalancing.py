@@ -54,7 +54,7 @@ from cacheservice.node.namespaces import Guarantee
 from cacheservice.ring import RingMember, shared_ring
 
 ENTRIES_PER_MS = 25
-"""About the rate at which entries go to other nodes and come back; see docs/benchmarks.md#crashes-and-accidents."""
+"""About the rate at which entries go to other nodes and come back; see docs/benchmarks.md."""
 MIN_WAIT_MS = 1_000
 """A silent node that can be replaced in less time is not waited for."""
 MAX_WAIT_MS = 600_000
