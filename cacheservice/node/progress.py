@@ -19,6 +19,8 @@ from cacheservice.node.replication.orphans import Orphans
 from cacheservice.node.replication.reconciliation import Reconciliation
 from cacheservice.node.replication.replica import Replica
 from cacheservice.node.replication.replicator import Replicator
+from cacheservice.node.returning.fingerprints import MAX_FINGERPRINTS
+from cacheservice.node.returning.given_up_writes import first_list
 from cacheservice.node.shard.disk.disk import Disk
 
 
@@ -43,12 +45,13 @@ class ProgressReporter:
     def report(self) -> Progress:
         replicator, flusher = self.replicator, self.invalidations.flusher
         is_between_terms = self.agreement.vote.promised != self.ownership.term
+        missed = self._missed() if is_between_terms else None
         is_unfit = bool(self.disk.failure) or self.disk.is_slow
         return Progress(
             not flusher.is_behind,
             # The end of a handoff looks for a key's hints only on its present owners.
             0 if replicator.hints.has_inherited else self.handoff.completed,
-            self.has_dropped_hints(),
+            self.has_dropped_hints() or self.agreement.vote.accepted.has_unknown_delay,
             self.reconciliation.has_gap,
             has_failing_disk=is_unfit and not self.reconciliation.is_pending,
             unsent_to=self.observer().unsent_to(),
@@ -59,11 +62,12 @@ class ProgressReporter:
             scanned=self.orphans.scanned,
             hint_recipients=frozenset(self._hint_recipients()),
             has_backlog=self._has_backlog(),
-            knows_given_up=True,
             copied=self.handoff.copied,
             dropped_noeviction_writes=replicator.survivors.has_gap,
             discarded_list=replicator.given_up.discarded(),
             written=replicator.given_up.written() if is_between_terms else b"",
+            missed=missed,
+            delayed_ms=0 if missed is None else self.agreement.absences.delayed_ms(),
         )
 
     def has_missed_writes(self) -> bool:
@@ -73,6 +77,16 @@ class ProgressReporter:
     def has_dropped_hints(self) -> bool:
         replicator = self.replicator
         return replicator.hints.has_gap or replicator.missed.ends_delay or self.replica.fallback_keys.has_gap
+
+    def _missed(self) -> bytes | None:
+        """Returns `Progress.missed`. That takes time, so it is left out while all other nodes seem well."""
+        current, keys = self.ownership.configuration, self.replicator.missed.keys
+        seems_well = current.is_whole and current.members.isdisjoint(self.agreement.unreachable)
+        if seems_well or not current.delays_rebalancing:
+            return None
+        if self.has_dropped_hints() or len(keys) > MAX_FINGERPRINTS:
+            return None
+        return first_list(keys, self.orphans.scanned)
 
     def _hint_recipients(self) -> set[str]:
         found = self.replicator.hint_recipients() | self.invalidations.catch_up.hint_recipients()

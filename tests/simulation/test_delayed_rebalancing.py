@@ -147,16 +147,16 @@ def test_a_deletion_overtakes_an_entry_that_is_given_back() -> None:
         async with site.stopped("n3"):
             site.crash("n2")
             missing = await site.lost()
-        receiver = site.node("n1").receiver
-        accept = receiver.accept_handoff
+        receiver = site.node("n1")
+        accept = receiver.accept_offers
 
-        async def delete_first(*arguments: Any, **options: Any) -> list[int]:
+        async def delete_first(*arguments: Any, **options: Any) -> None:
             await site.write(missing, deletes=True)
             for key in missing:
                 site.node("n1").shard.tombstones.forget(key)
-            return await accept(*arguments, **options)
+            await accept(*arguments, **options)
 
-        with patch.object(receiver, "accept_handoff", delete_first):
+        with patch.object(receiver, "accept_offers", delete_first):
             await site.settle()
         assert site.allowed[missing[0]] == {None}
         assert not await site.lost()

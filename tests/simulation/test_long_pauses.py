@@ -6,13 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from functools import partial
 from itertools import product
 from random import Random
 
 import pytest
 
-from cacheservice.node.cluster.messages import Progress
 from cacheservice.node.operations import Set, Touch
 from cacheservice.node.returning.given_up_writes import LISTING_MS
 from cacheservice.util.steps import chunks
@@ -335,16 +333,10 @@ async def a_forgotten_invalidation(site: Site) -> None:
         await site.invalidate(f"other:{number}")
 
 
-def _as_earlier_version(progress: Callable[[], Progress]) -> Progress:
-    return progress()._replace(knows_given_up=False, discarded_list=0, written=b"")
-
-
-async def an_earlier_version(site: Site) -> None:
-    """It writes keys, and lists none."""
+async def a_discarded_list(site: Site) -> None:
+    """The nodes write keys, and list none."""
     for node_id in ("n3", "n4"):
-        node = site.node(node_id)
-        node.replicator.given_up.is_listing = False
-        node.progress = partial(_as_earlier_version, node.progress)  # type: ignore[method-assign]
+        site.node(node_id).replicator.given_up.discard()
     await site.write(ITEMS[2::3], deletes=True)
 
 
@@ -355,7 +347,7 @@ async def too_much_time(site: Site) -> None:
 
 @pytest.mark.parametrize(
     "event",
-    [two_crashes, a_snapshot_without_the_list, a_forgotten_invalidation, an_earlier_version, too_much_time],
+    [two_crashes, a_snapshot_without_the_list, a_forgotten_invalidation, a_discarded_list, too_much_time],
 )
 def test_an_incomplete_list_brings_no_old_value_back(event: Maintenance) -> None:
     async def story(site: Site) -> None:

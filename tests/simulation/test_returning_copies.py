@@ -44,7 +44,7 @@ async def a_pause(site: Site, key: str) -> AsyncIterator[None]:
 async def slow_stops(site: Site, key: str) -> AsyncIterator[None]:
     owners = owners_of(site, key)
     await stop(site, owners, seconds=1)
-    await site.until(lambda: site.configuration.follows_drain)
+    await site.until(lambda: site.configuration.given_up_away == sorted(owners))
     yield
     await start(site, owners)
 

@@ -12,10 +12,9 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from cacheservice.errors import NoOwnerReachable
-from cacheservice.node.cluster.messages import Status
 from cacheservice.node.operations import Set
+from cacheservice.node.returning.given_up_writes import LISTING_MS
 from cacheservice.node.shard import merging
-from cacheservice.node.succession.delayed_rebalancing import MAX_WAIT_MS
 from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.absences import ITEMS, RETAINED, Site, on_site
 from tests.simulation.marks import SEEDS, in_simulation
@@ -180,12 +179,12 @@ def test_nodes_that_do_not_return_hold_nothing_up(end: str) -> None:
         await stop(site, ["n4", "n5"])
         await change(site)
         await site.until(lambda: not site.configuration.is_moving, 12)
-        assert site.configuration.away.keys() == {"n4", "n5"}
+        assert site.configuration.given_up_away == ["n4", "n5"]
         assert await site.lost(sorted(theirs - set(JOBS)))
         assert set(await site.refused(JOBS)) == theirs & set(JOBS)
         if end == "forget":
             await site.host.node.proposer.forget(["n4", "n5"])
-        await site.until(lambda: not site.configuration.rebalancing_delay, MAX_WAIT_MS / 1_000, step=1)
+        await site.until(lambda: not site.configuration.given_up, LISTING_MS / 1_000, step=1)
         await change(site)
         await start(site, ["n4", "n5"])
         assert await lost(site) <= theirs
@@ -225,8 +224,8 @@ def test_one_node_with_unusable_files_does_not_keep_the_others_from_giving_back(
         else:
             await site.host.node.proposer.forget(["n3"])
         await start(site, ["n3"], 2)
-        assert site.configuration.away.keys() == {"n4", "n5"}
-        assert not site.configuration.awaits_drained("n3")
+        assert site.configuration.given_up_away == ["n4", "n5"]
+        assert not site.configuration.given_up_process("n3")
         await start(site, ["n4", "n5"])
         if flaw == "no volume":
             await site.until(lambda: len(site.configuration.members) == 5)
@@ -251,30 +250,22 @@ def test_an_earlier_snapshot_does_for_one_that_has_failed() -> None:
     on_site(story, 5)
 
 
-@pytest.mark.parametrize("event", ["crash", "overflow", "old version", "used twice"])
+@pytest.mark.parametrize("event", ["crash", "overflow", "discarded", "used twice"])
 def test_no_value_returns_if_the_lists_are_incomplete(event: str) -> None:
     async def story(site: Site) -> None:
         world = site.world
-        if event == "old version":
-            status = (agreement := site.node("n1").agreement).status
-
-            def old_status(known_term: int = -1) -> Status:
-                return status(known_term)._replace(lists_after_drain=False)
-
-            agreement.status = old_status  # type: ignore[method-assign]
         await stop(site, ["n2", "n3"])
-        if event == "old version":
-            assert not site.configuration.rebalancing_delay
+        if event == "overflow":
+            site.node("n1").budgets.by_resource["writes without a last holder"].limit = 1_000
         await change(site)
         if event == "used twice":
             copy = world.disks.copy("n3")
             await start(site, ["n3"], 20)
             site.crash("n3")
             world.disks.put_back("n3", copy)
-        elif event == "overflow":
-            site.node("n1").replicator.missed.clear()
-            site.node("n1").replicator.missed.record_gap()
-        elif event != "old version":
+        elif event == "discarded":
+            site.node("n1").replicator.given_up.discard()
+        elif event == "crash":
             await start(site, ["n2"], 20)
             site.crash("n1")
             await start(site, ["n1"])

@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
 
+from google.protobuf.descriptor_pb2 import DescriptorProto
+
 from cacheservice.server.ports import services
 from tests.stubs import FILES
 from tests.unit.server.probes import EXTENDED, METHODS
@@ -56,9 +58,17 @@ def test_both_rpcs_of_one_name_have_one_handler_and_matching_types() -> None:
         assert (one.input_type, one.output_type) != (other.input_type, other.output_type), "it adds nothing"
 
 
+def reserved(kind: Any) -> set[int]:
+    if not hasattr(kind, "fields"):
+        return set()
+    kind.CopyToProto(message := DescriptorProto())
+    return {number for each in message.reserved_range for number in range(each.start, each.end)}
+
+
 def test_numbers_are_dense() -> None:
     for kind in (*PUBLIC.values(), *INNER):
         numbers = {each.number for each in members(kind)}
+        numbers |= reserved(kind)
         starts = {0, 1, FIRST_OWN} if kind in INNER else {0, 1}
         assert all(number - 1 in numbers for number in numbers - starts), kind.full_name
 

@@ -359,7 +359,6 @@ class Agreement:
             restart_ms=self.restart_ms,
             resumed_process=self.recovered.resumed_process,
             awaited=self.recovered.awaited if is_waiting else frozenset(),
-            lists_after_drain=True,
             noeviction_digest=self._noeviction_digest,
             has_noeviction_entries=self.recovered.has_noeviction_entries,
             away_ms=self.absences.away_ms(),
@@ -390,11 +389,7 @@ class Agreement:
     def _adopt(self, configuration: Configuration) -> None:
         ownership = self._ownership
         before, joined = ownership.configuration, configuration.joined(self._node_id, self.process)
-        if (
-            before.rebalancing_delay is not None
-            and before.delays_rebalancing
-            and not configuration.is_partial
-        ):
+        if before.rebalancing_delay is not None and not configuration.is_partial:
             absent_nodes = ", ".join(sorted(before.rebalancing_delay.absent_nodes))
             _log.info(
                 "no longer delaying rebalancing for %s: %s", absent_nodes, self._why_replaced(configuration)
@@ -428,7 +423,7 @@ class Agreement:
     def _why_replaced(self, after: Configuration) -> str:
         """Says, as far as this node can tell, why the next configuration no longer delays rebalancing."""
         before, left_ms = self._ownership.configuration, self.absences.delay_left_ms()
-        if after.rebalancing_delay is not None:
+        if not before.away.keys().isdisjoint(after.given_up_away):
             return "another node is lost. Its unchanged entries still count if it returns in time"
         if self._replication.progress().dropped_hints:
             return "this node cannot list all that it has missed"

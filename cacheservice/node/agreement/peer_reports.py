@@ -26,8 +26,7 @@ class PeerReports:
     def record(self, node_id: str, status: Status) -> None:
         self._compare_settings(node_id, status)
         self.dropped_for_room[node_id] = status.dropped_for_room
-        if status.retention_digest:
-            self.retention_digests[node_id] = status.retention_digest
+        self.retention_digests[node_id] = status.retention_digest
         if status.full_namespaces:
             self.full_namespaces[node_id] = status.full_namespaces
         else:

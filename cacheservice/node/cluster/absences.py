@@ -31,9 +31,10 @@ class Absences:
         self._aware: set[str] = set()
         """The excluded nodes that are known to have left the terms in which they were members."""
         self._away_since: dict[str, int] = {}
-        """When this node learned that each of `Configuration.away` had left."""
+        """When this node learned that each of `Configuration.away` and `given_up_away` had left."""
+        self._delayed_at = 0
         self._awaited_since: dict[str, int] = {}
-        """The same for `Configuration.noeviction_holders` and `Configuration.ahead`."""
+        """When it learned of each of `Configuration.noeviction_holders` and `Configuration.ahead`."""
         self._clients_seen: tuple[int, int] | None = None
         """When clients first and last reached this node since it began to wait for silent voters."""
 
@@ -41,8 +42,12 @@ class Absences:
         now, excluded = self._clock.now_ms(), sorted(current.records.keys() - current.members)
         self.excluded_since = {node_id: self.excluded_since.get(node_id, now) for node_id in excluded}
         self._aware.intersection_update(excluded if is_unbroken else ())
-        known = self._away_since if current.delayed_since == before.delayed_since else {}
-        self._away_since = {node_id: known.get(node_id, now) for node_id in current.away}
+        known = self._away_since
+        self._away_since = {each: known.get(each, now) for each in current.given_up_away}
+        known = known if current.delayed_since == before.delayed_since else {}
+        self._away_since |= {each: known.get(each, now) for each in current.away}
+        if current.delayed_since != before.delayed_since:
+            self._delayed_at = now
         awaited = current.ahead.union(dict(current.noeviction_holders))
         self._awaited_since = {each: self._awaited_since.get(each, now) for each in awaited}
         if not current.volatile.is_contested:
@@ -85,6 +90,10 @@ class Absences:
     def away_ms(self) -> dict[str, int]:
         return {each: self._clock.now_ms() - since for each, since in self._away_since.items()}
 
+    def delayed_ms(self) -> int:
+        """Returns the time since this node learned of the present delay."""
+        return self._clock.now_ms() - self._delayed_at
+
     def delay_left_ms(self) -> int | None:
         """Returns the time for which absent nodes are still waited for; None if none is away."""
         current = self._ownership.configuration
@@ -94,9 +103,8 @@ class Absences:
             lifeline = self._peers.lifelines.get((node_id, absent_node.disk))
             if lifeline and lifeline.has_ended and not absent_node.is_restarting:
                 return 0
-        return max(
-            0, min(self._away_since.values()) + current.rebalancing_delay.wait_ms - self._clock.now_ms()
-        )
+        since = min(self._away_since[each] for each in current.away)
+        return max(0, since + current.rebalancing_delay.wait_ms - self._clock.now_ms())
 
     def noeviction_left_ms(self) -> dict[str, int]:
         """Returns the time for which `noeviction` keys still wait for each absent node."""

@@ -80,12 +80,14 @@ class Progress(NamedTuple):
     """Those for which the node has hints or unfinished writes; the node itself if it has entries to drop."""
     has_backlog: bool = False
     """Whether the node has work that may concern any other, so that none may take over keys yet."""
-    knows_given_up: bool = False
-    """False from a version that ignores `Configuration.given_up` and `Configuration.successors`."""
     discarded_list: int = 0
     """The `GivenUp.version` whose list the node has discarded, or 0."""
     written: bytes = b""
     """The node's part of `GivenUp.written`. It is reported only between two terms."""
+    missed: bytes | None = None
+    """The fingerprints of its `MissedKeys` and scans, if it has them all, and a delay may end by a loss."""
+    delayed_ms: int = 0
+    """With `missed`: for how long the node has known of the delay."""
     copied: int = 0
     """The `Configuration.handoff` in which the node has sent all its entries that never evict."""
     dropped_noeviction_writes: bool = False
@@ -145,19 +147,17 @@ class Status(NamedTuple):
     restart_ms: int = 0
     """For how long a leaving node asks that rebalancing be delayed; 0 if it drains."""
     resumed_process: int = 0
-    """The `AbsentNode.process` whose whole state the node has restored; otherwise 0."""
+    """The awaited or given-up process whose whole state the node has restored; otherwise 0."""
     away_ms: Mapping[str, int] = MappingProxyType({})
-    """For how long the node has known each of `Configuration.away` to be so."""
+    """For how long the node has known each of `Configuration.away` and `given_up_away` to be so."""
     moves_with: frozenset[str] = frozenset()
     """The nodes that should enter or leave the ring together, this one included; see ring_changes.py."""
     view_digest: int = 0
     """The node's `ClusterView.digest`."""
     retention_digest: int = 0
-    """A hash of which namespaces are retained; 0 from a version that does not tell."""
+    """A hash of which namespaces are retained."""
     awaited: frozenset[str] = frozenset()
     """The members of a `Survey.stopped_side` that the node has waited for in vain before it joined."""
-    lists_after_drain: bool = False
-    """False for a version that does not know `RebalancingDelay.follows_drain`."""
     noeviction_digest: int = 0
     """A hash of which volatile namespaces never evict; 0 if there are none."""
     has_noeviction_entries: bool = False

@@ -270,11 +270,11 @@ class CatchUp:
             self._marks.clear()
             # A handoff that began with this node's return, or with its join, compares its entries anyway.
             is_new = current.handoff >= self._ownership.joined and not self._complete_in
-            gives_back = (
+            is_awaited = (
                 current.rebalancing_delay is not None
                 and self._node_id in current.rebalancing_delay.absent_nodes
             )
-            if gives_back or (current.hints_since < self._ownership.joined and not is_new):
+            if is_awaited or (current.hints_since < self._ownership.joined and not is_new):
                 self._hints.record_gap()
         if self._agreement.is_lease_withheld and (has_gap or missed.after < missed.until):
             self._remove_unseen(missed, has_gap=has_gap)

@@ -458,25 +458,13 @@ class Handoff:
         return key in self._fallback_keys and self._node_id not in self._ownership.holders(key).owners
 
     async def _verify(self, primary: str, versions: dict[str, int], term: int) -> None:
-        """Discards the entries that differ from the primary's, unless a write has replaced them meanwhile.
-
-        An absent node has got all missed keys by now, so its entries are current. It gives them back instead.
-        """
+        """Discards the entries that differ from the primary's, unless a write has replaced them meanwhile."""
         differing = await self._transfer.differing(primary, list(versions), list(versions.values()), term)
-        lacking: dict[str, list[str]] = {}
         async for keys in self._steps(chunks(differing)):
             self._check(term)
             for key in keys:
-                holders = self._ownership.holders(key)
-                is_split = self._ownership.is_split and self._namespaces.of(key).is_noeviction
-                if self._node_id in holders.absent_nodes and not is_split:
-                    for node_id in dict.fromkeys([primary, *holders.targets]):
-                        lacking.setdefault(node_id, []).append(key)
-                elif self._shard.version(key) == versions[key]:
+                if self._shard.version(key) == versions[key]:
                     self._shard.discard(key)
-        lacking.pop(self._node_id, None)
-        for node_id, keys in lacking.items():
-            await self._transfer.send(node_id, keys, term, if_room=True)
 
     async def _run_marking(self, term: int, steps: Iterable[int]) -> int:
         """Returns the number of entries that the steps have marked. Only a new handoff interrupts them."""
@@ -578,8 +566,6 @@ class Handoff:
                     if self._shard.part(key).evicts != (stage is self._rest):
                         continue
                     holders = self._ownership.holders(key)
-                    if holders.absent_nodes and not (holders.in_sync or self._missed.may_have(key)):
-                        continue  # Its absence here must not remove the entry that the absent node has.
                     for target in holders.targets if holders.primary == self._node_id else ():
                         if target != self._node_id and target not in holders.after_hints:
                             by_node.setdefault(target, []).append(key)

@@ -43,9 +43,6 @@ class MissedKeys:
         if holders.absent_nodes and holders.absent_nodes != [self._node_id]:
             self.keys.add(key)
 
-    def may_have(self, key: str) -> bool:
-        return self.keys.has_gap or key in self.keys
-
     @property
     def ends_delay(self) -> bool:
         """Whether an absent node has missed changes that are not listed."""
@@ -65,11 +62,8 @@ class MissedKeys:
         if delay is None:
             self._rest, self.undelivered = iter(()), []
         elif current.handoff != before.handoff:
-            # Absent nodes that return also get the results for retries, which are in no snapshot. After a
-            # loss, the state that travels with them could be the absence of an entry that only the absent
-            # node has.
-            is_return = delay.is_replicated and current.delays_rebalancing
-            retried = list(self._completions.histories) if is_return else []
+            # Absent nodes that return also get the results for retries, which are in no snapshot.
+            retried = list(self._completions.histories) if delay.is_replicated else []
             self._rest = chunks(chain(self.keys, retried))
             self.delivered(self.undelivered)
 
@@ -95,10 +89,7 @@ class MissedKeys:
         """Whether this node must have the key's state sent to a returned node, or to temporary replicas."""
         current, holders = self._ownership.configuration, self._ownership.holders(key)
         delay = current.rebalancing_delay
-        if delay is None or not holders.absent_nodes:
-            return False
-        # After a loss, the key may have a primary that has not seen all its writes.
-        if holders.primary != self._node_id and current.delays_rebalancing:
+        if delay is None or not holders.absent_nodes or holders.primary != self._node_id:
             return False
         returned = [
             each for each in holders.absent_nodes if each == holders.primary or each in holders.replicas

@@ -7,9 +7,6 @@ So before a scan's last page, each member *prunes*: it drops its orphans with th
 after the listing, because an entry may be evicted just before its page. A node that is out learns the
 prefixes from the term that admits it, and prunes before it counts as up to date.
 
-A node that has left before the end of its drain may have the only copies of noeviction entries too, which no
-scan lists. So while it is awaited, these are pruned like evictable ones.
-
 Redis sends each eviction to its replicas instead. That costs on every write, and would not suffice here: a
 replica that takes over for a while has evicted entries which the absent primary still has.
 """
@@ -93,25 +90,23 @@ class Orphans:
     def _is_volatile(self, key: str) -> bool:
         return self._namespaces.of(key).guarantee is Guarantee.VOLATILE
 
-    def _may_be_orphan(self, key: str) -> bool:
-        follows_drain = self._ownership.configuration.follows_drain
-        return self._shard.part(key).evicts or (follows_drain and self._is_volatile(key))
-
     def before_page(self, prefix: str) -> None:
-        """Keeps a node that has returned from giving back entries behind the cursor of a scan."""
-        self._given_up.scanned(prefix)
+        """Keeps a node that has returned from giving back entries behind the cursor of a scan.
+
+        One that returns later makes the scan list everything again.
+        """
         current = self._ownership.configuration
-        delay = current.rebalancing_delay
-        has_returned = delay is not None and len(current.away) < len(delay.absent_nodes)
-        is_given_back = has_returned and current.takes_entries_back
-        if is_given_back or (current.may_be_split and not self._ownership.is_minority):
+        if current.given_up is not None and not current.members.isdisjoint(current.given_up.processes):
+            self._given_up.scanned(prefix)
+        if current.may_be_split and not self._ownership.is_minority:
             self._record(prefix)
 
     def before_script_page(self, prefix: str) -> bool:
         """Like `before_page`, for a script. Returns whether to prune even if the namespace never evicts."""
         self.before_page(prefix)
+        self._given_up.scanned(prefix)
         current = self._ownership.configuration
-        may_return = current.given_up is not None or current.follows_drain or current.may_be_split
+        may_return = current.given_up is not None or current.may_be_split
         return may_return and self._is_volatile(prefix)
 
     def _record(self, prefix: str) -> None:
@@ -120,10 +115,6 @@ class Orphans:
             prefix
         ):
             self.scanned = covering([prefix, *self.scanned])
-
-    def was_scanned(self, key: str) -> bool:
-        """Whether a returning node's entry of the key may have escaped a scan."""
-        return key.startswith(self.scanned) and self._may_be_orphan(key)
 
     async def await_in_flight(self, prefix: str) -> None:
         """Waits for evicted values that are on their way to other nodes. Call it after each listed page."""
@@ -152,8 +143,7 @@ class Orphans:
 
     async def _prune(self, prefixes: tuple[str, ...], term: int, position: int, timeout_ms: int) -> int:
         prefix = Prefixes(prefixes).common
-        follows_drain = self._ownership.configuration.follows_drain
-        parts = [part for part in self._parts_with_copies(prefix) if part.evicts or follows_drain]
+        parts = [part for part in self._parts_with_copies(prefix) if part.evicts]
         copies: dict[str, dict[str, int]] = {}
         seen, until = 0, self._clock.now_ms() + ROUND_MS
         while True:
@@ -161,8 +151,6 @@ class Orphans:
             self._check(term)
             position, found = next_stripes(parts, prefix, position)
             seen += len(found)
-            if follows_drain:
-                found = [each for each in found if self._may_be_orphan(each[0])]
             add_by_primary(self._node_id, self._ownership, found, prefixes, copies)
             if not position or seen >= KEYS_PER_ROUND or self._clock.now_ms() >= until:
                 break

@@ -30,8 +30,8 @@ keys and `max_message_bytes`, only their plain writes and deletions count. RENAM
 write of the new key, and an edit of the old one. The entries that a winning minority gets also replace the
 counters and locks that it has begun anew.
 
-A node that was given up with the last copies of some keys offers them in the same way, whether it has served
-meanwhile or not. They count if the others have not written the keys since; see returning/given_up.py.
+A node that was given up offers its entries in the same way, whether it has served meanwhile or not.
+They count if the others have not written the keys since; see returning/given_up.py.
 """
 
 from __future__ import annotations
@@ -166,10 +166,11 @@ class Reconciliation:
         elif self._ownership.served_under.may_be_split:
             self._forked.has_gap = True
 
-    def term_began(self) -> int:
-        """Notes what this node must offer if its side has lost a partition.
+    def term_began(self, resumed_process: int) -> int:
+        """Notes what this node must offer if its side has lost a partition, or if it was given up.
 
-        Returns the version from which the new term lacks this node's writes; 0 if it has them all.
+        `resumed_process` is as in `Status`. Returns the version from which the new term lacks this node's
+        writes; 0 if it has them all.
         """
         current, served = self._ownership.configuration, self._ownership.served_under
         if not self._ownership.joined:
@@ -184,12 +185,18 @@ class Reconciliation:
             self._offers_entries = not (self._is_resumed and is_later)
         is_resumed, self._is_resumed = self._is_resumed, False
         has_rejoined = self._ownership.joined > served.term
-        if has_rejoined and current.wants_copies_of(served) and not current.awaits_drained(self._node_id):
+        given_up = current.given_up_process(self._node_id)
+        is_continued = given_up > 0 and given_up == resumed_process
+        if has_rejoined and current.wants_copies_of(served) and not is_continued:
             layout = Layout(served, Guarantee.VOLATILE)
             self._copies_due.setdefault(OfferKind.COPIES, lambda key: layout.holders(key).in_sync)
-        has_entries = is_resumed or served.joined(self._node_id, self._process) > 0
-        is_expected = has_entries and current.has_given_up(self._node_id, served, has_restarted=is_resumed)
-        if has_rejoined and is_expected and current.given_up is not None:
+        if has_rejoined:
+            has_entries = is_resumed or served.joined(self._node_id, self._process) > 0
+            is_named = current.has_given_up(self._node_id, served, has_restarted=is_resumed)
+            is_expected = is_continued or (has_entries and is_named)
+        else:  # It has returned during a delay, and had not caught up when another node was lost.
+            is_expected = given_up == self._process != served.given_up_process(self._node_id)
+        if current.given_up is not None and is_expected:
             self._copies_due[OfferKind.LAST_COPIES] = current.given_up.holders_of
             self._copies_position = 0
         self._given_up.term_began()
@@ -405,7 +412,7 @@ class Reconciliation:
                 return offers
         return list(filter(_is_plain, offers))
 
-    def apply(self, offers: Sequence[Change], kind: OfferKind) -> list[Change]:
+    def apply(self, offers: Sequence[Change], kind: OfferKind, sender: str) -> list[Change]:
         """Applies the offers that count, and returns the changes to commit.
 
         Raises NotReady unless this node is the primary.
@@ -424,7 +431,7 @@ class Reconciliation:
             elif kind is OfferKind.COPIES:
                 verdict = self._judge_copy(key, ours, theirs)
             elif kind is OfferKind.LAST_COPIES:
-                verdict = self._judge_last_copy(key, ours)
+                verdict = self._judge_last_copy(key, ours, sender)
             elif kind is not OfferKind.WRITES and kind is not OfferKind.LINKED:
                 assert_never(kind)
             elif self._is_volatile(key):
@@ -489,10 +496,10 @@ class Reconciliation:
             return _Verdict.TAKE
         return _Verdict.TAKE if ours is None and self._may_add(key) else _Verdict.KEEP
 
-    def _judge_last_copy(self, key: str, ours: Entry | None) -> _Verdict:
-        """Decides on an entry of a node that was given up as the key's last holder."""
+    def _judge_last_copy(self, key: str, ours: Entry | None, sender: str) -> _Verdict:
+        """Decides on an entry of a node that was given up."""
         is_missing = ours is None and not self._shard.loading.leased_version(key)
-        is_untouched = is_missing and self._is_volatile(key) and self._given_up.lacks(key)
+        is_untouched = is_missing and self._is_volatile(key) and self._given_up.lacks(key, sender)
         return _Verdict.TAKE if is_untouched else _Verdict.KEEP
 
     def _may_add(self, key: str, written: Entry | None = None) -> bool:

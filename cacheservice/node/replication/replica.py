@@ -52,7 +52,6 @@ class Replica:
         spare_replicas: SpareReplicas,
         has_offers: Callable[[], bool],
         replicator: Replicator,
-        was_scanned: Callable[[str], bool],
     ) -> None:
         """`has_offers` tells whether this node has yet to offer its writes from a network partition."""
         self.fallback_keys = Hints(hint_budget(budgets, "fallback keys"))
@@ -72,7 +71,6 @@ class Replica:
         self._spare_replicas = spare_replicas
         self._has_offers = has_offers
         self._replicator = replicator
-        self._was_scanned = was_scanned
         self._refused_until = clock.now_ms()
 
     @property
@@ -295,16 +293,13 @@ class Replica:
         if self._has_offers():
             raise NotReady("this node is still merging writes that it accepted during a partition")
         keys, _ = keys_and_versions(changes)
-        if self._is_too_early(keys):
+        survivors = self._replicator.survivors
+        if survivors.is_due and any(map(survivors.is_merging, keys)):
             raise NotReady("this node is still dropping its outdated entries")
         if self._shard.disk.refuses(keys):
             return [NOT_DURABLE] * len(keys)
         self._shard.store.reserve(sender_entries)
-        if overtaken := self._overtaken(keys, sender):
-            current = [each for each in changes if each.key not in overtaken]
-            merged = iter(self._accept(current, sender, if_room=if_room))
-            versions = [0 if key in overtaken else next(merged) for key in keys]
-        elif isinstance(changes, EntryBlock) and self._needs_no_decision(changes):
+        if isinstance(changes, EntryBlock) and self._needs_no_decision(changes):
             versions = merging.add_unknown(self._shard, changes, cold=if_room)
             if rest := [changes[row] for row, version in enumerate(versions) if not version]:
                 merged = iter(self._accept(rest, sender, if_room=if_room))
@@ -312,25 +307,6 @@ class Replica:
         else:
             versions = self._accept(list(changes), sender, if_room=if_room)
         return self._shard.disk.when_durable(keys, versions, timeout_ms, _reject_not_durable, is_handoff=True)
-
-    def _is_too_early(self, keys: list[str]) -> bool:
-        """Whether this node would still drop entries that are merged, or that an absent node gives back."""
-        if self._replicator.survivors.is_due and any(map(self._replicator.survivors.is_merging, keys)):
-            return True
-        ownership, delay = self._ownership, self._ownership.configuration.rebalancing_delay
-        # Absent nodes give back while they verify, so two of them would wait for each other.
-        if delay is None or self._node_id in delay.absent_nodes or not ownership.may_have_stale():
-            return False
-        return any(ownership.dropped_below(key) for key in keys)
-
-    def _overtaken(self, keys: list[str], sender: str) -> set[str]:
-        """Returns the keys that an absent node gives back, if they may have been written or scanned since."""
-        ownership = self._ownership
-        if not ownership.configuration.rebalancing_delay:
-            return set()
-        written = [key for key in keys if self._replicator.missed.may_have(key) or self._was_scanned(key)]
-        holders = ((key, ownership.holders(key)) for key in written)
-        return {key for key, each in holders if sender in each.absent_nodes and sender != each.primary}
 
     def _needs_no_decision(self, block: EntryBlock) -> bool:
         """Whether all entries are small and have room, and none can be in doubt."""

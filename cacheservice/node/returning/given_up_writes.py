@@ -1,4 +1,4 @@
-"""Lists the keys that this node writes while their last holders are given up; see returning/given_up.py.
+"""Lists the keys that this node writes while one of their holders is given up; see given_up.py.
 
 An operation that finds no entry is listed too, because it might have changed the one that returns. A scan
 lists its whole namespace, because its caller may delete what it has found, and rely on the rest being gone.
@@ -7,7 +7,7 @@ Invalidations need no list as long as their range tombstones are remembered.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from cacheservice.clock import LOGICAL_BITS, Clock
@@ -25,6 +25,13 @@ EXCLUDED_MS: Final = 60_000
 """Upper bound of the time for which a node has missed invalidations before it is given up."""
 LISTED_BYTES: Final = 80
 """Approximate size of a fingerprint in a set."""
+
+
+def first_list(keys: Iterable[str], scanned: Sequence[str]) -> bytes | None:
+    """Returns `Progress.missed` for these keys and prefixes; None if a scan may cover several namespaces."""
+    if not all(":" in prefix for prefix in scanned):
+        return None
+    return fingerprints.packed({*map(fingerprint_of, keys), *map(wildcard_of, scanned)})
 
 
 class GivenUpWrites:
@@ -72,12 +79,15 @@ class GivenUpWrites:
         """Returns `Progress.discarded_list`."""
         return 0 if self._is_complete() else self._version
 
+    def left_ms(self) -> int:
+        """Returns the time for which the members still expect the nodes that they have given up."""
+        return max(0, (self._version >> LOGICAL_BITS) + LISTING_MS - self._clock.wall_ms())
+
     def _is_complete(self) -> bool:
         """Whether this node is listing. It stops when the time is up, or an invalidation is forgotten."""
         if self.is_listing:
             began_ms, forgotten = self._version >> LOGICAL_BITS, self._shard.range_tombstones.forgotten
-            is_late = self._clock.wall_ms() >= began_ms + LISTING_MS
-            if is_late or (forgotten and forgotten >> LOGICAL_BITS >= began_ms - EXCLUDED_MS):
+            if not self.left_ms() or (forgotten and forgotten >> LOGICAL_BITS >= began_ms - EXCLUDED_MS):
                 self.discard()
         return self.is_listing
 
@@ -115,15 +125,19 @@ class GivenUpWrites:
         self._written, self._packed = written, None
         self._budget.resize(len(written) * LISTED_BYTES)
 
-    def lacks(self, key: str) -> bool:
-        """Whether the key's last holders were given up, and it has certainly not been written since.
+    def lacks(self, key: str, node_id: str) -> bool:
+        """Whether the node was given up as a holder of the key, which has certainly not been written since.
 
-        Only the key's primary can tell.
+        Only the key's primary can tell. The list for which an offer was sent may have been dropped, and
+        another begun, so the record must still name the node.
         """
         given_up = self._ownership.configuration.given_up
-        if given_up is None or given_up.unreported or not (self._is_complete() and given_up.holders_of(key)):
+        if given_up is None or given_up.unreported or not self._is_complete():
             return False
+        if node_id not in given_up.processes or node_id not in given_up.holders_of(key):
+            return False
+        written = given_up.written_for(node_id)
         for each in (wildcard_of(key), fingerprint_of(key)):
-            if each in self._written or fingerprints.has(given_up.written, each):
+            if each in self._written or fingerprints.has(written, each):
                 return False
         return True

@@ -10,16 +10,9 @@ tests/model/delayed_rebalancing.pml:
 1. Absent nodes are in one failure domain, and no other node depends on their hints. A majority begins the
    delay, while no full handoff runs.
 2. Only the process that left returns by the lists, or one that has restored that process's whole state.
-3. If nodes of one other failure domain are lost, a full handoff begins. The lists go on if the survivors have
-   every key in theirs, so that the absent nodes can give back the entries that are unchanged.
-4. Anything else ends the delay, and a full handoff follows: time is up, a list is incomplete, a node
-   drains, the ring changes before any loss, the sides of a partition merge, an absent node is forgotten, or
-   the nodes differ in which entries they retain.
-5. Nodes that leave before their handoff has ended are awaited as under rule 3, in any failure domains, if
-   they have disks and were up to date. The full handoff goes on, and each gives back its unchanged entries
-   when it returns. Every write reaches a member of the target ring, so the lists are complete until one of
-   those is lost. One that drains passes its list on first. Such a delay `follows_drain`; see
-   tests/model/unfinished_drain.pml.
+3. Anything else ends the delay, and a full handoff follows: time is up, a list is incomplete, a node drains
+   or is lost, the ring changes, the sides of a partition merge, an absent node is forgotten, or the nodes
+   differ in which entries they retain. After a loss, the absent nodes are given up (returning/given_up.py).
 
 For example, n1 and n2 own a key, and n1 restarts:
 
@@ -50,7 +43,6 @@ from cacheservice.node.cluster.configuration import (
     dense_ranks,
 )
 from cacheservice.node.cluster.messages import Status
-from cacheservice.node.namespaces import Guarantee
 from cacheservice.ring import RingMember, shared_ring
 
 ENTRIES_PER_MS = 25
@@ -58,7 +50,6 @@ ENTRIES_PER_MS = 25
 MIN_WAIT_MS = 1_000
 """A silent node that can be replaced in less time is not waited for."""
 MAX_WAIT_MS = 600_000
-"""Also the wait after an unfinished drain, which holds up no handoff."""
 
 
 def replacement_ms(entries: int, size: int, bytes_per_second: int) -> int:
@@ -79,27 +70,12 @@ def next_delay(
     `present` has the statuses of its members, and `ended` the nodes whose processes are known to have ended.
     """
     if any(each.progress.dropped_hints for each in present.values()):
-        return None  # Rule 4.
-    after_drain = _after_drain(last, draft, present)
-    if last.follows_drain or (after_drain and not _gone(last, draft).isdisjoint(after_drain.absent_nodes)):
-        return after_drain  # Also in place of a graceful restart that has run out of time.
-    return _before_handoff(last, draft, present, ended, is_majority=is_majority) or after_drain
-
-
-def _before_handoff(
-    last: Configuration,
-    draft: Configuration,
-    present: Mapping[str, Status],
-    ended: Collection[str],
-    *,
-    is_majority: bool,
-) -> RebalancingDelay | None:
-    """Returns the delay by rules 1 to 4."""
+        return None  # Rule 3.
     if last.rebalancing_delay is None and not _is_settled(last):
         return None
     leaving = present.keys() - _ids(draft.target)
     if not all(present[each].restart_ms for each in leaving):
-        return None  # Rule 4.
+        return None  # Rule 3.
     entering = {node_id: status for node_id, status in present.items() if node_id not in last.records}
     delay = _with_returned(last.rebalancing_delay or RebalancingDelay(draft.term, last.target, {}), entering)
     gone = _gone(last, draft)
@@ -108,76 +84,32 @@ def _before_handoff(
 
     restarting = leaving & _ids(last.target)
     if added := gone | restarting:
-        if delay.lost or count_domains(delay.ring, added.union(delay.absent_nodes)) != 1:
-            return None if restarting else _after_loss(delay, gone)  # Rule 3.
+        is_cut_short = not gone.isdisjoint(last.members - _ids(last.target))
+        if is_cut_short or count_domains(delay.ring, added.union(delay.absent_nodes)) != 1:
+            return None  # Rule 3.
         has_crashed = not gone.isdisjoint([*ended, *present])
         leaves_again = not restarting.isdisjoint(delay.absent_nodes)
         if has_crashed or leaves_again or last.may_be_split or not is_majority:
             return None
         delay = _with_absent_nodes(delay, {each: last.records[each] for each in added}, present)
-    is_valid = delay.lost or (delay.wait_ms and _keeps_ring(delay.ring, delay.absent_nodes, draft.target))
-    return delay if is_valid else None
+    return delay if delay.wait_ms and _keeps_ring(delay.ring, delay.absent_nodes, draft.target) else None
 
 
-def _after_drain(
-    last: Configuration, draft: Configuration, present: Mapping[str, Status]
-) -> RebalancingDelay | None:
-    """Returns the delay by rule 5."""
-    gone, placed, staying = _gone(last, draft), last.volatile, _ids(draft.target)
-    if staying.isdisjoint(present) or not all(each.lists_after_drain for each in present.values()):
-        return None
-    unfinished = {
-        node_id: AbsentNode(record.process, record.disk, is_restarting=True)
-        for node_id, record in last.records.items()
-        if node_id in last.members - _ids(last.target) and (node_id in gone or node_id not in present)
-        if record.process != record.disk == placed.disks.get(node_id) and not placed.ranks[node_id]
-    }
-    delay = _if_still_listed(last, gone, staying)
-    if delay is None or (unfinished and delay.ring != placed.ring):
-        delay = RebalancingDelay(draft.term, placed.ring, {}, MAX_WAIT_MS, True, follows_drain=True)
-    absent_nodes = {**delay.absent_nodes, **unfinished}
-    for node_id in (absent_nodes.keys() & present.keys()) - (last.records.keys() - gone):
-        if _continues(absent_nodes.pop(node_id), status := present[node_id]):
-            absent_nodes[node_id] = AbsentNode(status.process, status.disk)
-    return replace(delay, absent_nodes=dict(sorted(absent_nodes.items()))) if absent_nodes else None
+def has_all_missed_keys(last: Configuration, draft: Configuration, with_lists: Collection[str]) -> bool:
+    """Whether nodes are lost during a delay, and each missed key is still listed in a third failure domain.
 
-
-def _if_still_listed(last: Configuration, gone: set[str], staying: set[str]) -> RebalancingDelay | None:
-    """Returns the delay that has followed a drain, unless a node is gone with keys that no other lists."""
-    delay, placed = last.rebalancing_delay, last.volatile
-    if delay is None or not delay.follows_drain:
-        return None
-    # Nodes that have just returned are not needed, if each key has up-to-date holders among the others.
-    listing = _ids(last.target) - delay.absent_nodes.keys()
-    if not _ids(placed.temporary_replicas or placed.ring) <= listing - last.lagging:
-        listing = _ids(last.target)
-    if gone and not (delay.is_replicated and listing.isdisjoint(gone)):
-        return None
-    return replace(delay, is_replicated=delay.is_replicated and listing <= staying)
-
-
-def without_absent_nodes(delay: RebalancingDelay, node_ids: Collection[str]) -> RebalancingDelay | None:
-    """Returns what remains of the delay if these nodes are not waited for."""
-    rest = {node_id: each for node_id, each in delay.absent_nodes.items() if node_id not in node_ids}
-    if len(rest) == len(delay.absent_nodes):
-        return delay
-    return replace(delay, absent_nodes=rest) if rest and delay.follows_drain else None
-
-
-def with_new_owners_in_line(last: Configuration, draft: Configuration) -> Configuration:
-    """Makes the new owners of an unfinished drain temporary replicas.
-
-    They keep what they were sent, and what is written to them, even if the target ring changes again.
+    The participants `with_lists` are those that have kept running.
     """
-    placed, ring = draft.volatile, last.target
-    if not (
-        any(map(draft.awaits_drained, last.members - draft.members | _gone(last, draft)))
-        and _ids(ring) <= placed.disks.keys()
-        and _keeps_ring(placed.ring, placed.ranks, ring)
-    ):
-        return draft
-    placed = replace(placed, temporary_replicas=ring)
-    return replace(draft, placements={**draft.placements, Guarantee.VOLATILE: placed})
+    delay, lost = last.rebalancing_delay, last.records.keys() - set(with_lists)
+    return (
+        delay is not None
+        and delay.is_replicated
+        and draft.rebalancing_delay is None
+        and count_domains(delay.ring, lost) == 1
+        and count_domains(delay.ring, lost.union(delay.absent_nodes)) == 2
+        and count_domains(delay.ring, _ids(delay.ring)) > 2
+        and not _may_have_hints(last.volatile, lost, delay.absent_nodes)
+    )
 
 
 def with_absent_nodes_away(
@@ -205,8 +137,6 @@ def after_handoff(current: Configuration) -> RebalancingDelay | None:
     delay, staying = current.rebalancing_delay, _ids(current.target)
     if delay is None or staying.issuperset(delay.absent_nodes):
         return None
-    if delay.follows_drain:
-        return without_absent_nodes(delay, current.records)
     leaving = current.records.keys() - staying
     absent_nodes = {
         node_id: each._replace(is_restarting=True) if node_id in leaving else each
@@ -265,18 +195,6 @@ def _with_absent_nodes(
         wait_ms=max(delay.wait_ms, *waits_ms),
         is_replicated=False,
     )
-
-
-def _after_loss(delay: RebalancingDelay, gone: set[str]) -> RebalancingDelay | None:
-    """Returns None unless every missed key is still listed, on a node of a third failure domain."""
-    ring, lost = delay.ring, delay.lost | gone
-    is_listed = (
-        delay.is_replicated
-        and gone <= _ids(ring) - delay.lost
-        and count_domains(ring, lost) == 1
-        and count_domains(ring, lost.union(delay.absent_nodes)) == 2 < count_domains(ring, _ids(ring))
-    )
-    return replace(delay, lost=lost) if is_listed else None
 
 
 def _keeps_ring(

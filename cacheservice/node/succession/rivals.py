@@ -43,7 +43,7 @@ def next_silent_holders(
     last: Configuration, next_: Configuration, stopped: Collection[str]
 ) -> frozenset[str]:
     """Returns `Configuration.silent_holders` for `next_`."""
-    before, now = (each.given_up.processes if each.given_up else {} for each in (last, next_))
-    return frozenset(
-        each for each in now if each not in stopped and (each in last.silent_holders or each not in before)
-    )
+    if next_.given_up is None:
+        return frozenset()
+    lost = last.volatile.disks.keys() - next_.volatile.disks.keys() if next_.volatile.has_lost_keys() else ()
+    return last.silent_holders.union(lost).intersection(next_.given_up.processes).difference(stopped)

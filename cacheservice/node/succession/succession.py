@@ -28,8 +28,8 @@ participants have accepted it (agreement.py). These are all the rules, in the wo
 6. Only an operator gives up a missing disk with journaled or strict entries, even if its node is back with
    another. Keys that have lost their up-to-date disks are merged once all `Placement.holders` are present.
 7. While rebalancing is delayed for absent nodes, volatile keys keep their placement (delayed_rebalancing.py).
-8. If a silent node is given up with the only copies of volatile keys, the members list which of these they
-   write. The node brings the other entries back when it returns (given_up.py).
+8. If a node leaves with volatile entries that the others may lack, the members list which of its keys they
+   write. The node brings the other entries back when it returns (returning/given_up.py).
 9. Volatile keys that never evict wait for their nodes instead, for a limited time (noeviction.py).
 
 A side that has stopped in order loses if it can offer all its writes. Otherwise it wins, if the running nodes
@@ -70,15 +70,14 @@ from cacheservice.node.cluster.configuration import (
 )
 from cacheservice.node.cluster.messages import Progress, Status
 from cacheservice.node.namespaces import Guarantee
-from cacheservice.node.returning.given_up import next_given_up, next_successors
+from cacheservice.node.returning.given_up import Departures, next_successors
 from cacheservice.node.succession import noeviction
 from cacheservice.node.succession.delayed_rebalancing import (
     after_handoff,
+    has_all_missed_keys,
     next_delay,
     with_absent_nodes_away,
     with_entries_of,
-    with_new_owners_in_line,
-    without_absent_nodes,
 )
 from cacheservice.node.succession.flushes import next_flushes
 from cacheservice.node.succession.lagging import (
@@ -241,9 +240,9 @@ class Survey:
         return set(nodes) - fit if 2 * len(fit) > len(nodes) else set()
 
     def settings_differ(self) -> bool:
-        """Whether the nodes are known to disagree on the entries that a partial handoff moves and drops."""
+        """Whether the nodes disagree on the entries that a partial handoff moves and drops."""
         guarantees = {each.guarantees_digest for each in self.statuses.values()}
-        retentions = {each.retention_digest for each in self.statuses.values()} - {0}
+        retentions = {each.retention_digest for each in self.statuses.values()}
         return len(guarantees) > 1 or len(retentions) > 1
 
     def ended(self) -> set[str]:
@@ -396,7 +395,7 @@ class _Succession:
         if next_ is None:
             return None
         delay = None if merge.losers else self._rebalancing_delay(next_, quorums[Guarantee.VOLATILE])
-        next_ = with_new_owners_in_line(last, replace(next_, rebalancing_delay=delay))
+        next_ = replace(next_, rebalancing_delay=delay, has_unknown_delay=False)
         next_ = self._with_noeviction(self._with_given_up(next_, merge), merge)
         next_ = replace(next_, lagging=self._lagging(next_))
         if merge.losers or self._needs_handoff(next_):
@@ -469,17 +468,24 @@ class _Succession:
         found = next_delay(last, draft, self._present, survey.ended(), is_majority=quorum is Quorum.MAJORITY)
         if found is None or found.since == survey.expired_delay:
             return None
-        return without_absent_nodes(found, survey.forgotten)
+        return found if survey.forgotten.isdisjoint(found.absent_nodes) else None
 
     def _with_given_up(self, draft: Configuration, merge: _Merge) -> Configuration:
         if merge.drops_volatile:
             return replace(draft, given_up=None, successors=Successors())
-        last, present, with_lists = self._last, self._present, self._with_lists() - merge.losers
-        given_up = next_given_up(
-            last, draft, present, with_lists, self._survey.stopped, self._survey.forgotten
+        last, survey, with_lists = self._last, self._survey, self._with_lists() - merge.losers
+        departures = Departures(
+            last,
+            draft,
+            survey.statuses,
+            with_lists,
+            survey.stopped,
+            survey.forgotten,
+            not (self._is_cold or merge.losers),
+            has_all_missed_keys(last, draft, with_lists),
         )
-        draft = replace(draft, given_up=given_up)
-        return replace(draft, successors=next_successors(last, draft, present, with_lists))
+        draft = replace(draft, given_up=departures.given_up())
+        return replace(draft, successors=next_successors(last, draft, with_lists))
 
     def _with_noeviction(self, draft: Configuration, merge: _Merge) -> Configuration:
         survey = self._survey

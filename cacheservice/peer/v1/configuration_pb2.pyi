@@ -375,7 +375,9 @@ class Reservation(_message.Message):
 
     @_builtins.property
     def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The other nodes that were lost meanwhile."""
+        """The other nodes that were lost meanwhile. Only 56727c50 sets it. Later versions then ignore this message, and
+        report dropped_hints, which ends the wait on all nodes.
+        """
 
     def __init__(
         self,
@@ -397,7 +399,7 @@ Global___Reservation: _TypeAlias = Reservation  # noqa: Y015
 
 @_typing.final
 class GivenUp(_message.Message):
-    """The silent nodes that were given up with the only copies of some volatile keys."""
+    """The nodes that have left with volatile entries that the others may lack."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -446,12 +448,16 @@ class GivenUp(_message.Message):
     PROCESSES_FIELD_NUMBER: _builtins.int
     WRITTEN_FIELD_NUMBER: _builtins.int
     UNREPORTED_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
+    LATER_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    """The first_version of the term in which the first one was."""
+    """The first_version of the term in which the first one has left."""
     written: _builtins.bytes
     """Those of the keys that were written in earlier terms, as ascending big-endian numbers of 64 bits. Each has the low
     12 bits of the namespace's XXH3, and then the low 48 bits of the key's, or zeros for all keys of the namespace.
     """
+    later: _builtins.bytes
+    """If there are any: the list for the other nodes, which is `written` without that beginning."""
     @_builtins.property
     def placements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Placement]:
         """The placement of each term that gave some up, with only their disks; at most 16."""
@@ -464,6 +470,10 @@ class GivenUp(_message.Message):
     def unreported(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The excluded nodes without whose writes that list is incomplete, each with its last term as a member."""
 
+    @_builtins.property
+    def awaited(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The former absentees of a reservation. `written` begins with the keys that they had missed."""
+
     def __init__(
         self,
         *,
@@ -472,10 +482,12 @@ class GivenUp(_message.Message):
         processes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         written: _builtins.bytes = ...,
         unreported: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        awaited: _abc.Iterable[_builtins.str] | None = ...,
+        later: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["placements", b"placements", "processes", b"processes", "unreported", b"unreported", "version", b"version", "written", b"written"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "later", b"later", "placements", b"placements", "processes", b"processes", "unreported", b"unreported", "version", b"version", "written", b"written"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -799,10 +811,10 @@ class Configuration(_message.Message):
     SCANNED_FIELD_NUMBER: _builtins.int
     GIVEN_UP_FIELD_NUMBER: _builtins.int
     SUCCESSORS_FIELD_NUMBER: _builtins.int
-    RESERVATION_AFTER_DRAIN_FIELD_NUMBER: _builtins.int
     RIVALS_FIELD_NUMBER: _builtins.int
     SILENT_HOLDERS_FIELD_NUMBER: _builtins.int
     NOEVICTION_FIELD_NUMBER: _builtins.int
+    HAS_UNKNOWN_DELAY_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
     first_version: _builtins.int
@@ -821,6 +833,8 @@ class Configuration(_message.Message):
     """The first_version of the term since which the members list the default keys that they write; 0 if they do not."""
     partial_after: _builtins.int
     """If the latest handoff moves only retained entries, the term in which the last full one began; otherwise 0."""
+    has_unknown_delay: _builtins.bool
+    """True in place of a reservation with `lost`."""
     @_builtins.property
     def records(self) -> _containers.MessageMap[_builtins.str, Global___MemberRecord]:
         """The members, and the excluded nodes for which they keep hints."""
@@ -868,12 +882,6 @@ class Configuration(_message.Message):
         """Absent unless a handoff has yet to give the keys of such nodes new owners."""
 
     @_builtins.property
-    def reservation_after_drain(self) -> Global___Reservation:
-        """In place of `reservation`, if the absentees have left before their handoff had ended. Handoffs are then full
-        ones. A version that does not know this field ends the wait with its next proposal.
-        """
-
-    @_builtins.property
     def rivals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Without a majority: the absent voters and seeds that are neither known to have stopped nor forgotten. While there
         are any, exclusive locks are refused.
@@ -910,14 +918,14 @@ class Configuration(_message.Message):
         scanned: _abc.Iterable[_builtins.str] | None = ...,
         given_up: Global___GivenUp | None = ...,
         successors: Global___Successors | None = ...,
-        reservation_after_drain: Global___Reservation | None = ...,
         rivals: _abc.Iterable[_builtins.str] | None = ...,
         silent_holders: _abc.Iterable[_builtins.str] | None = ...,
         noeviction: Global___Noeviction | None = ...,
+        has_unknown_delay: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "noeviction", b"noeviction", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "successors", b"successors"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "noeviction", b"noeviction", "reservation", b"reservation", "successors", b"successors"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "noeviction", b"noeviction", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "reservation_after_drain", b"reservation_after_drain", "rivals", b"rivals", "scanned", b"scanned", "silent_holders", b"silent_holders", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "has_unknown_delay", b"has_unknown_delay", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "noeviction", b"noeviction", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "rivals", b"rivals", "scanned", b"scanned", "silent_holders", b"silent_holders", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1079,11 +1087,12 @@ class NodeStatus(_message.Message):
     KNOWS_GIVEN_UP_FIELD_NUMBER: _builtins.int
     DISCARDED_LIST_FIELD_NUMBER: _builtins.int
     WRITTEN_FIELD_NUMBER: _builtins.int
-    LISTS_AFTER_DRAIN_FIELD_NUMBER: _builtins.int
     NOEVICTION_DIGEST_FIELD_NUMBER: _builtins.int
     HAS_NOEVICTION_ENTRIES_FIELD_NUMBER: _builtins.int
     COPIED_FIELD_NUMBER: _builtins.int
     DROPPED_NOEVICTION_WRITES_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
+    DELAYED_MS_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
     disk: _builtins.int
@@ -1133,17 +1142,15 @@ class NodeStatus(_message.Message):
     resumed_process: _builtins.int
     """The Absentee.process whose whole state it has restored; otherwise 0."""
     retention_digest: _builtins.int
-    """A checksum of the namespaces whose entries a partial handoff moves; 0 from a version that does not send it.
+    """A checksum of the namespaces whose entries a partial handoff moves.
     Rebalancing is not delayed while the nodes' checksums differ.
     """
     knows_given_up: _builtins.bool
-    """False from a version that ignores Configuration.given_up and Configuration.successors."""
+    """Always true. Without it, 56727c50 drops Configuration.given_up and Configuration.successors."""
     discarded_list: _builtins.int
     """The GivenUp.version whose list it has discarded, or 0."""
     written: _builtins.bytes
     """Its part of GivenUp.written. It is sent only between two terms."""
-    lists_after_drain: _builtins.bool
-    """True if the node knows Configuration.reservation_after_drain, which is only set while all members do."""
     noeviction_digest: _builtins.int
     """A checksum of the volatile namespaces that never evict; 0 if there are none."""
     has_noeviction_entries: _builtins.bool
@@ -1152,6 +1159,12 @@ class NodeStatus(_message.Message):
     """The Configuration.handoff in which it has sent all its entries that never evict."""
     dropped_noeviction_writes: _builtins.bool
     """True if it is one of Noeviction.witnesses, and has had more writes than it can list."""
+    missed: _builtins.bytes
+    """The keys and namespaces that the absentees have missed, like GivenUp.written. It is sent only between two terms,
+    while another node seems lost, and if the list is complete.
+    """
+    delayed_ms: _builtins.int
+    """With `missed`: for how long it has known of the reservation."""
     @_builtins.property
     def ring_member(self) -> Global___RingMember:
         """How it asks to be in the ring; absent while it starts or leaves."""
@@ -1206,7 +1219,7 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def away_ms(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """For how long it has known each absentee to be away."""
+        """For how long it has known each absentee or given-up node to be away."""
 
     @_builtins.property
     def scanned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1265,17 +1278,20 @@ class NodeStatus(_message.Message):
         knows_given_up: _builtins.bool = ...,
         discarded_list: _builtins.int = ...,
         written: _builtins.bytes = ...,
-        lists_after_drain: _builtins.bool = ...,
         noeviction_digest: _builtins.int = ...,
         has_noeviction_entries: _builtins.bool = ...,
         copied: _builtins.int = ...,
         dropped_noeviction_writes: _builtins.bool = ...,
+        missed: _builtins.bytes | None = ...,
+        delayed_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["estimate", b"estimate", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_missed", b"_missed", "estimate", b"estimate", "missed", b"missed", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "copied", b"copied", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "dropped_noeviction_writes", b"dropped_noeviction_writes", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_noeviction_entries", b"has_noeviction_entries", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "lists_after_drain", b"lists_after_drain", "moves_with", b"moves_with", "noeviction_digest", b"noeviction_digest", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_missed", b"_missed", "accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "copied", b"copied", "delayed_ms", b"delayed_ms", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "dropped_noeviction_writes", b"dropped_noeviction_writes", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_noeviction_entries", b"has_noeviction_entries", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "missed", b"missed", "moves_with", b"moves_with", "noeviction_digest", b"noeviction_digest", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__missed: _TypeAlias = _typing.Literal["missed"]  # noqa: Y015
+    _WhichOneofArgType__missed: _TypeAlias = _typing.Literal["_missed", b"_missed"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__missed) -> _WhichOneofReturnType__missed | None: ...
 
 Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
 

@@ -207,11 +207,8 @@ class AdminServicer:
             if await node.proposer.forget(node_ids):
                 after = node.ownership.configuration
                 awaited = sorted(after.rivals.union(after.awaited()))
-                if forgotten := sorted(
-                    node_ids.intersection([*before.awaited(), *before.away, *before.rivals]).difference(
-                        awaited
-                    )
-                ):
+                expected = {*before.awaited(), *before.away, *before.given_up_away, *before.rivals}
+                if forgotten := sorted((node_ids & expected).difference(awaited)):
                     _log.warning(
                         "`cacheservice forget` was run: no longer waiting for the data of %s",
                         ", ".join(forgotten),

@@ -174,7 +174,8 @@ class PeerServicer:
         kind = OfferKind.FOREIGN if offer.adds else OfferKind.COPIES if offer.are_copies else OfferKind.WRITES
         kind = OfferKind.LINKED if offer.are_linked else kind
         kind = OfferKind.LAST_COPIES if offer.are_last_copies else kind
-        await self._node.accept_offers(list(filter(None, changes)), kind=kind, timeout_ms=left_ms)
+        offers, sender = list(filter(None, changes)), request.header.from_node
+        await self._node.accept_offers(offers, sender, kind=kind, timeout_ms=left_ms)
         return _Response()
 
     async def _invalidate(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:

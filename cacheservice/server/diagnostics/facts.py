@@ -36,6 +36,7 @@ class Facts:
     has_quorum: bool = True
     patience_left_ms: int | None = None
     delay_left_seconds: int = 0
+    listing_left_seconds: int = 0
     min_members: int = 0
     has_too_few_members: bool = False
     unreachable: frozenset[str] = frozenset()

@@ -57,6 +57,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
         has_read_lease=ownership.has_read_lease(),
         has_quorum=agreement.has_quorum,
         patience_left_ms=agreement.absences.patience_left_ms(),
+        listing_left_seconds=ceil(node.replicator.given_up.left_ms() / 1_000),
         delay_left_seconds=ceil((agreement.absences.delay_left_ms() or 0) / 1_000),
         min_members=ownership.min_members,
         has_too_few_members=ownership.has_too_few_members,

@@ -64,6 +64,9 @@ def warnings_of(facts: Facts, blamed: set[str], risks: Sequence[Problem]) -> Ite
     if current.away:
         yield _awaited(facts)
         blamed, absent = blamed.union(current.away), absent.union(current.away)
+    if given_up := frozenset(current.given_up_away) - blamed:
+        yield _given_up(given_up, facts.listing_left_seconds)
+        blamed, absent = blamed | given_up, absent | given_up
     if unnamed := down - blamed:
         yield Problem(
             Cause.DOWN,
@@ -110,16 +113,20 @@ def _busy_origins(facts: Facts) -> Iterator[Problem]:
         )
 
 
+def _given_up(node_ids: frozenset[str], left_seconds: int) -> Problem:
+    subject = subject_text(node_ids, "is away", "are away")
+    return Problem(
+        Cause.AWAITED,
+        f"{subject}, and may have the only copies of some cached entries, which miss",
+        f"bring {format_names(node_ids)} back within {left_seconds} s, "
+        f"or run `cacheservice forget {' '.join(sorted(node_ids))}`",
+    )
+
+
 def _awaited(facts: Facts) -> Problem:
     away, placed = facts.configuration.away, facts.configuration.volatile
     is_restart = all(each.is_restarting for each in away.values())
     verbs = ("restarts", "restart") if is_restart else ("is away", "are away")
-    if not facts.configuration.delays_rebalancing:
-        return Problem(
-            Cause.AWAITED,
-            f"{subject_text(away, *verbs)}, and may have the only copies of some cached entries, which miss",
-            f"bring {format_names(away)} back within {facts.delay_left_seconds} s; stop no other node",
-        )
     ring = shared_ring(placed.ring)
     # A sample, because a walk of the whole ring takes long with many members.
     sample = (ring.arc_at((each << 64) // SAMPLED_KEYS, placed.copies)[0] for each in range(SAMPLED_KEYS))

@@ -13,6 +13,7 @@ from cacheservice.node.changes import Change
 from cacheservice.node.cluster.configuration import Configuration, GivenUp
 from cacheservice.node.cluster.messages import Vote
 from cacheservice.node.returning.fingerprints import FINGERPRINT_BYTES, MAX_FINGERPRINTS
+from cacheservice.node.returning.given_up import MAX_LATER
 from cacheservice.node.shard import merging
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.persistence.manifest import MANIFEST_FILES, ManifestFile
@@ -62,7 +63,8 @@ async def test_no_write_is_durable_before_the_vote(tmp_path: Path, is_repaired: 
 
 
 def test_a_vote_with_the_largest_list_of_written_keys_fits_on_a_full_volume(tmp_path: Path) -> None:
-    given_up = GivenUp(1, written=bytes(MAX_FINGERPRINTS * FINGERPRINT_BYTES))
+    written = bytes(MAX_FINGERPRINTS * FINGERPRINT_BYTES)
+    given_up = GivenUp(1, written=written, later=bytes(MAX_LATER * FINGERPRINT_BYTES))
     vote = vote_to_bytes(Vote(7, Configuration(7, given_up=given_up)))
     manifest = ManifestFile(tmp_path, "shop", "n1")
     manifest.update(vote=b"small")

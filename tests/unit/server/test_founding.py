@@ -172,7 +172,8 @@ async def test_copied_files_replace_journaled_entries_but_a_later_cluster_does_n
         Change.of("deleted", Entry(b"", founded + 1, now, absent=True)),
         Change.of("added", Entry(b"new", founded + 1, now)),
     ]
-    assert [each.key for each in node.reconciliation.apply(offers, OfferKind.FOREIGN)] == ["copied", "added"]
+    taken = node.reconciliation.apply(offers, OfferKind.FOREIGN, "other")
+    assert [each.key for each in taken] == ["copied", "added"]
     assert "discarding 2 writes" in caplog.text
 
 

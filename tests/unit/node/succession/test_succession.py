@@ -18,6 +18,7 @@ from cacheservice.node.cluster.ownership import Layout
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.succession.quorums import QUORUMS
 from cacheservice.node.succession.succession import Survey, changes_nothing, choose_participants, successor
+from cacheservice.peer.v1 import configuration_pb2 as pb
 from cacheservice.peer.v1.peer_pb2 import AgreeRequest
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.codecs import configuration as codec
@@ -305,10 +306,27 @@ def test_messages_and_statuses_survive_their_encoding() -> None:
 
 def test_the_nodes_that_were_given_up_survive_the_wire() -> None:
     first = Nodes("abc").first
-    given_up = GivenUp(7, (first.volatile,), {"a": 3}, bytes(range(16)), {"b": 2})
+    given_up = GivenUp(7, (first.volatile,), {"a": 3}, bytes(range(16)), {"b": 2}, frozenset("a"), bytes(8))
     proposal = replace(first, given_up=given_up, successors=Successors(7, first.target, frozenset("bc")))
     vote = Vote(proposal.term, proposal)
     assert codec.vote_from_bytes(codec.vote_to_bytes(vote)) == vote
+
+
+@pytest.mark.parametrize(("field", "is_unknown"), [(16, True), (21, False)])
+def test_a_stored_vote_of_the_baseline_with_a_wait_that_is_gone_has_no_delay(
+    field: int, is_unknown: bool
+) -> None:
+    """56727c50 goes on with a delay after a loss, and has one of its own after a drain."""
+    first = Nodes("abc").first
+    stored = pb.Vote.FromString(codec.vote_to_bytes(Vote(first.term, first)))
+    wait = pb.Reservation(since=1, absentees={"a": pb.Absentee()}, lost=["b"]).SerializeToString()
+    stored.accepted.MergeFromString(bytes([field << 3 & 0x7F | 0x82, 1, len(wait)]) + wait)
+    accepted = codec.vote_from_bytes(stored.SerializeToString()).accepted
+    assert accepted == replace(first, has_unknown_delay=is_unknown)
+
+
+def test_a_status_tells_the_baseline_to_list_writes_for_given_up_nodes() -> None:
+    assert codec.status_to_proto(Nodes("abc").statuses["a"]).knows_given_up
 
 
 @pytest.mark.parametrize("packed", [b"no frame", zstandard.compress(b"\xff"), zstandard.compress(bytes(101))])
@@ -417,7 +435,7 @@ def test_an_old_vote_shows_an_old_disk_only_if_a_later_one_was_saved(is_vote_sav
     assert nodes.elect("abcde").placements[DURABLE].in_sync("ab") == ([] if is_vote_saved else ["b"])
 
 
-@pytest.mark.parametrize(("digest", "is_delayed"), [(7, True), (0, True), (8, False)])
+@pytest.mark.parametrize(("digest", "is_delayed"), [(7, True), (8, False)])
 def test_no_place_is_delayed_while_nodes_are_known_to_retain_different_keys(
     digest: int, is_delayed: bool
 ) -> None:
