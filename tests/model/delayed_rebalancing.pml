@@ -1,6 +1,6 @@
 /* One default key while rebalancing is delayed for an owner: node/succession/delayed_rebalancing.py and
- * node/rebalancing/missed_keys.py. Properties: no node that counts as up to date has a replaced value, and an
- * entry that nobody has written survives the absence of one owner and the crash of the other.
+ * node/rebalancing/missed_keys.py. Properties: no node that counts as up to date has a replaced value, and when the
+ * other owner crashes, the keys that given_up.pml begins with are all that the absent node has missed.
  *
  * ABSENT and PARTNER own the key, and TEMPORARY is next on the ring. A write reaches all its holders at once;
  * replication.pml has the writes in flight. A deletion leaves no tombstone. Sets are bit masks.
@@ -20,7 +20,7 @@ mtype = { in_sync, excluded, away, returned, caught_up };
 mtype state = in_sync;
 
 /* The RebalancingDelay. `process` is the absent node's. */
-bool is_delayed, is_replicated, has_lost;
+bool is_delayed, is_replicated;
 byte process;
 
 byte entry[3] = 1;     /* A version, or 0. */
@@ -28,14 +28,12 @@ byte missed, gaps;     /* The nodes that have the key among their MissedKeys, an
 bool is_hinted;        /* Whether the primary has an ordinary hint. */
 bool is_delivered;     /* Whether the members have gone through their MissedKeys in this handoff. */
 bool partner_runs = true, temporary_is_member = true, temporary_lags, temporary_holds;
-byte batch;            /* The entry that the absent node is giving back. */
-bool is_given_back;
 
 byte running = 1;      /* The absent node's process, or the one that it resumes. */
 byte snapshot[ABSENCES + 2], volumes;  /* By process: its entry, and whether a copy of that volume exists. */
 
 byte latest = 1, writes = 1, absences;
-bool may_be_lost;      /* Whether the delay was given up. */
+bool has_missed;       /* Whether the key was written without the absent node. */
 
 #define PRIMARY       (state == in_sync -> ABSENT : (partner_runs -> PARTNER : TEMPORARY))
 #define IS_BACK       (state != excluded && state != away)
@@ -63,8 +61,8 @@ inline replicate() {
     value = 0
 }
 
-inline end_delay() { is_delayed = false; is_replicated = false; process = 0; missed = 0; gaps = 0; batch = 0 }
-inline give_up() { end_delay(); may_be_lost = true; state = (state == caught_up -> returned : state) }
+inline end_delay() { is_delayed = false; is_replicated = false; process = 0; missed = 0; gaps = 0 }
+inline give_up() { end_delay(); state = (state == caught_up -> returned : state) }
 inline begin_delay() { is_delayed = true; is_delivered = false; process = running }
 
 #ifdef NO_GAPS
@@ -80,6 +78,7 @@ active proctype cluster() {
     :: atomic {
         writes <= WRITES -> writes++; latest = writes;
         if :: value = writes :: value = 0 fi;
+        has_missed = has_missed || !IS_BACK;
         replicate()
     }
     :: assert(IS_CURRENT(PRIMARY))
@@ -117,17 +116,17 @@ active proctype cluster() {
 
     /* _Succession._with_progress */
     :: atomic {
-        is_delayed && !has_lost && state == away && IS_CAUGHT_UP && !HAS_GAP ->
+        is_delayed && state == away && IS_CAUGHT_UP && !HAS_GAP ->
         is_replicated = true; temporary_lags = false;
         if :: temporary_holds = true :: skip fi  /* The partial handoff may go on. */
     }
     :: atomic { is_delayed && state == returned && IS_CAUGHT_UP && !HAS_GAP -> state = caught_up }
     :: atomic {
-        state == caught_up && !has_lost && IS_CAUGHT_UP -> state = in_sync;
+        state == caught_up && IS_CAUGHT_UP -> state = in_sync;
 #ifndef NO_PURGE
         entry[TEMPORARY] = 0;
 #endif
-        temporary_holds = false; temporary_lags = false; end_delay()
+        temporary_holds = false; temporary_lags = false; has_missed = false; end_delay()
     }
     /* Its time is up, a list is incomplete, the ring changes, or an operator says so. */
     :: atomic { is_delayed -> give_up() }
@@ -138,40 +137,28 @@ active proctype cluster() {
     /* The partner crashes, with its hints and its list. */
     :: atomic {
         partner_runs && state != in_sync && state != excluded && temporary_is_member ->
-        partner_runs = false; entry[PARTNER] = 0; is_hinted = false; is_delivered = false; has_lost = true;
+        partner_runs = false; entry[PARTNER] = 0; is_hinted = false; is_delivered = false;
         missed = missed & ~BIT(PARTNER); gaps = gaps & ~BIT(PARTNER);
         state = (state == caught_up -> returned : state);
         entry[TEMPORARY] = (temporary_holds && !temporary_lags -> entry[TEMPORARY] : 0);  /* Ownership.drop_stale */
+        /* has_all_missed_keys */
         if
 #ifndef NO_SHARING
-        :: !is_replicated -> give_up()
+        :: !is_replicated
 #endif
 #ifndef NO_TEMPORARY_RANK
-        :: temporary_lags -> give_up()
+        :: temporary_lags
 #endif
-        :: else
-        fi
-    }
-    /* Handoff._verify and Replica.accept_handoff. Writes may overtake the batch. */
-    :: atomic {
-        state == caught_up && has_lost && !is_given_back -> is_given_back = true;
-#ifndef NO_GIVING_BACK
-        batch = entry[ABSENT]
-#endif
-    }
-    :: atomic {
-        batch ->
-#ifndef NO_RECEIVERS_LIST
-        batch = (HAS(missed | gaps, TEMPORARY) -> 0 : batch);
-#endif
-        entry[TEMPORARY] = (batch > entry[TEMPORARY] -> batch : entry[TEMPORARY]); batch = 0
+        :: else -> assert(!is_delayed || !has_missed || HAS(missed | gaps, TEMPORARY))
+        fi;
+        give_up()
     }
     /* A full handoff makes the absent node equal to the primary. */
     :: atomic {
-        (state == returned && !is_delayed || state == caught_up && is_given_back && !batch) && IS_CAUGHT_UP ->
+        state == returned && !is_delayed && IS_CAUGHT_UP ->
         entry[ABSENT] = entry[PRIMARY]; entry[TEMPORARY] = 0; state = in_sync;
-        temporary_holds = false; temporary_lags = false; end_delay()
+        temporary_holds = false; temporary_lags = false; has_missed = false; end_delay()
     }
-    :: assert(state != in_sync || latest > 1 || entry[ABSENT] || may_be_lost && !partner_runs)
+    :: assert(state != in_sync || latest > 1 || entry[ABSENT] || !partner_runs)
     od
 }
