@@ -58,10 +58,8 @@ MAX_ATTEMPT_SECONDS: Final = 10.0
 """Time after which an attempt to write expires. A node keeps the record of its retry for at least as long."""
 FETCH_WINDOW_SECONDS: Final = 86_400
 """A retry whose window is longer is a fetch: it returns the recorded result, and never executes the write."""
-FETCH_SECONDS: Final = 60
-"""For how long a node or a client tries to fetch the lost result of a pop."""
 KEPT_RESULT_SECONDS: Final = 600
-"""For how long nodes keep a pop's result that is not acknowledged. A blocking pop fetches for as long."""
+"""For how long nodes keep a pop's result that is not acknowledged. Its sender fetches it for as long."""
 
 MAX_COMBINED: Final = 1_000
 """Maximum number of rows in a message that combines the requests of several callers."""

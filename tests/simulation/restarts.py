@@ -32,11 +32,12 @@ def simulate(
     workers: int = 1,
     *,
     has_disks: bool = True,
+    is_noeviction: bool = False,
 ) -> None:
     """With odd seeds, the nodes compress."""
 
     async def once() -> None:
-        namespaces = Namespaces(NamespacePolicy(is_compressed=bool(seed % 2)))
+        namespaces = Namespaces(NamespacePolicy(is_compressed=bool(seed % 2), is_noeviction=is_noeviction))
         world = World(
             seed, count, max_skew_ms=500, namespaces=namespaces, workers=workers, has_disks=has_disks
         )

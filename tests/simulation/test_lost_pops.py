@@ -109,7 +109,7 @@ class Queues:
         assert not self._world.bugs
 
 
-def story(seed: int, called: str, paused: str, seconds: float) -> Queues:
+def story(seed: int, called: str, paused: str, seconds: float, *, is_noeviction: bool = False) -> Queues:
     """Workers pop through one node while others pause. Fails if a job is lost or delivered twice."""
     done: list[Queues] = []
 
@@ -128,7 +128,7 @@ def story(seed: int, called: str, paused: str, seconds: float) -> Queues:
         await queues.check()
         done.append(queues)
 
-    simulate(seed, 3, play, has_disks=False)
+    simulate(seed, 3, play, has_disks=False, is_noeviction=is_noeviction)
     return done[0]
 
 
@@ -149,6 +149,13 @@ def test_no_job_is_lost_when_a_node_pauses(called: str, paused: str, seconds: in
 @pytest.mark.parametrize("paused", ["primary replica", "primary replica other"])
 def test_no_job_is_lost_when_all_holders_pause(paused: str, seed: int) -> None:
     story(seed, "other", paused, 7)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, SEEDS // 10))])
+@pytest.mark.parametrize("seconds", [*in_simulation([20]), 90])
+def test_no_job_that_never_evicts_is_lost_while_its_key_is_refused(seconds: int, seed: int) -> None:
+    story(seed, "other", "primary replica", seconds, is_noeviction=True)
 
 
 @pytest.mark.slow

@@ -297,7 +297,7 @@ class Pops:
         spawn: Callable[[Coroutine[Any, Any, Any]], asyncio.Task[Any]],
     ) -> Any:
         """See `CollectionHost.recover_pop`. Unlike `undo`, it holds no other call back while it fetches."""
-        fetching = spawn(fetch_response(self._write, pop.request, request_id, began, until))
+        fetching = spawn(fetch_response(self._write, pop.request, request_id, began))
         try:
             await asyncio.wait([fetching], timeout=None if until == inf else max(0, until - monotonic()))
             if fetching.done() and not (fetching.cancelled() or fetching.exception() or pop.is_undone):

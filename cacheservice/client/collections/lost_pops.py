@@ -11,10 +11,12 @@ from typing import Any
 from cacheservice.client.cluster.nodes import is_inconclusive
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import RECORDS_KEY, REQUEST_ID_KEY, CacheServiceError, OutcomeUnknown
-from cacheservice.limits import FETCH_SECONDS, FETCH_WINDOW_SECONDS, KEPT_RESULT_SECONDS
+from cacheservice.limits import FETCH_WINDOW_SECONDS, KEPT_RESULT_SECONDS
+from cacheservice.util.backoff import Backoff
 from cacheservice.v1 import collections_pb2 as pb
 
-PAUSE_SECONDS = 0.2
+PAUSES_SECONDS = 0.2, 3.0
+"""The first and the longest pause. A worker that keeps popping from a stalled cluster adds fetch to fetch."""
 
 
 async def fetch_response(
@@ -22,16 +24,15 @@ async def fetch_response(
     pop: driver_pb2.ListPopRequest | pb.ListPushRequest,
     request_id: int,
     began: float,
-    until: float,
 ) -> Any:
     """Returns the response, or an empty one if the pop was not executed. All its attempts must have expired.
 
-    Raises CacheServiceError if no node can tell within FETCH_SECONDS, or while the caller waits `until`.
+    Raises CacheServiceError if no node can tell while the nodes keep the result.
     """
     request = deepcopy(pop)
     request.options.attempt.request_id = request_id
     request.options.attempt.retry_window_seconds = 2 * FETCH_WINDOW_SECONDS
-    give_up_at = max(monotonic() + FETCH_SECONDS, min(until, began + KEPT_RESULT_SECONDS))
+    give_up_at, pauses = began + KEPT_RESULT_SECONDS, Backoff(*PAUSES_SECONDS)
     while True:
         try:
             return await send(request)
@@ -42,12 +43,12 @@ async def fetch_response(
                 return driver_pb2.ListPopResponse(state=state)
             if not is_inconclusive(error) or monotonic() > give_up_at:
                 raise
-        await asyncio.sleep(PAUSE_SECONDS)
+        await asyncio.sleep(pauses.next())
 
 
 async def push_once(send: Callable[[Any], Awaitable[Any]], push: pb.ListPushRequest) -> None:
-    """Repeats a push for FETCH_SECONDS, while it is known not to be executed. Raises CacheServiceError."""
-    give_up_at = monotonic() + FETCH_SECONDS
+    """Repeats a push for some minutes, while it is known not to be executed. Raises CacheServiceError."""
+    give_up_at, pauses = monotonic() + KEPT_RESULT_SECONDS, Backoff(*PAUSES_SECONDS)
     while True:
         began = monotonic()
         try:
@@ -56,7 +57,7 @@ async def push_once(send: Callable[[Any], Awaitable[Any]], push: pb.ListPushRequ
             if isinstance(error, OutcomeUnknown):
                 if not (request_id := int(error.metadata.get(REQUEST_ID_KEY, 0))):
                     raise
-                response = await fetch_response(send, push, request_id, began, 0)
+                response = await fetch_response(send, push, request_id, began)
                 if not isinstance(response, driver_pb2.ListPopResponse):
                     return
             elif not is_inconclusive(error):
@@ -65,4 +66,4 @@ async def push_once(send: Callable[[Any], Awaitable[Any]], push: pb.ListPushRequ
                 raise
         else:
             return
-        await asyncio.sleep(PAUSE_SECONDS)
+        await asyncio.sleep(pauses.next())

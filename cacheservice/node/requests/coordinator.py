@@ -152,7 +152,7 @@ class Coordinator:
         self._transport = transport
         self._primary = primary
         self._forwarder = forwarder
-        self._lost_results = LostResults(clock, ownership, router, forwarder)
+        self._lost_results = LostResults(clock, ownership, forwarder)
         self._pop_queues = PopQueues()
         self._pop_slots = PopSlots(process)
         self.tasks = Tasks()

@@ -21,24 +21,22 @@ from cacheservice.errors import (
     Overloaded,
     Postponed,
 )
-from cacheservice.limits import FETCH_SECONDS, FETCH_WINDOW_SECONDS
+from cacheservice.limits import FETCH_WINDOW_SECONDS, KEPT_RESULT_SECONDS
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.operations import Operation, Result, Write
 from cacheservice.node.requests.forwarder import Forwarder
-from cacheservice.node.requests.routing import Router
 
 ROUND_MS = 5_000
-"""The time for one fetch. A pause of this node uses up no more of FETCH_SECONDS than that."""
-PAUSE_MS = 100
+"""The time for one fetch. A pause of this node uses up no more of KEPT_RESULT_SECONDS than that."""
+PAUSE_MS = 250
 
 
 class LostResults:
     """Asks the primaries of keys for the completion records of pops."""
 
-    def __init__(self, clock: Clock, ownership: Ownership, router: Router, forwarder: Forwarder) -> None:
+    def __init__(self, clock: Clock, ownership: Ownership, forwarder: Forwarder) -> None:
         self._clock = clock
         self._ownership = ownership
-        self._router = router
         self._forwarder = forwarder
 
     async def fetch(
@@ -53,7 +51,7 @@ class LostResults:
         for pop in pops.values():
             pop.first_sent_at = began - FETCH_WINDOW_SECONDS * 1_000
         spent_ms = 0
-        while rows and spent_ms < FETCH_SECONDS * 1_000:
+        while rows and spent_ms < KEPT_RESULT_SECONDS * 1_000:
             sent_at = self._clock.now_ms()
             fetched = await self._forwarder.execute([operations[row] for row in rows], timeout_ms=ROUND_MS)
             asked, rows = rows, []
@@ -64,8 +62,6 @@ class LostResults:
                     results[row] = NotReady("the nodes did not respond in time; the call was not executed")
                 elif _is_transient(result):
                     rows.append(row)
-            if spent_ms >= ROUND_MS:  # A node that has just woken has yet to find out which nodes run.
-                rows = [row for row in rows if not self._router.is_hopeless(pops[row].key)]
             if rows:
                 await asyncio.sleep(PAUSE_MS / 1_000)
             spent_ms += min(ROUND_MS, self._clock.now_ms() - sent_at)
