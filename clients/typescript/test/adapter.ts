@@ -75,7 +75,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
       waitMs = request.wait_ms;
       cache = new Client(request.targets, {
         timeoutMs: request.timeout_ms,
-        compressAbove: request.compress_above,
+        compressAbove: request.compress_above ?? undefined,
         tls: request.ca_file && { ca: readFileSync(request.ca_file) },
         token: request.token,
         isOutage: predicate(request),

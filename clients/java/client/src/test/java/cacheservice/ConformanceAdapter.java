@@ -132,7 +132,8 @@ public class ConformanceAdapter {
   }
 
   static void open(Request request) {
-    var builder = CacheClient.builder(request.texts("targets")).timeout(request.time("timeout_ms")).compressAbove((int) request.number("compress_above"));
+    var builder = CacheClient.builder(request.texts("targets")).timeout(request.time("timeout_ms"));
+    if (request.has("compress_above")) builder.compressAbove((int) request.number("compress_above"));
     if (request.has("ca_file")) builder.tls(new File(request.text("ca_file")));
     if (request.has("token")) builder.token(request.text("token"));
     if (request.has("wait_ms")) builder.maxWait(request.time("wait_ms"));
