@@ -67,8 +67,7 @@ class _Payload(bytes):
 class _Checked(bytes):
     """An unsigned entry. A region splits it with `partition`, and so gets the `_Payload`."""
 
-    parts: Any
-    """The metadata is text, which spares `json.loads` the detection of its encoding."""
+    parts: tuple[bytes, bytes, bytes]
 
     def partition(self, separator: Any, /) -> tuple[bytes, bytes, bytes]:
         return self.parts if separator == b"|" else super().partition(separator)
@@ -188,7 +187,7 @@ class CacheServiceBackend(BytesBackend):
                 return pickles.verified(self._secrets, key, data)
             head, bar, plain = data.partition(b"|")
             checked, payload = _Checked(data), _Payload(plain)
-            checked.parts, payload.value = (head.decode(), bar, payload), pickles.load_plain(plain)
+            checked.parts, payload.value = (head, bar, payload), pickles.load_plain(plain)
         except Exception as error:
             raise_if_interrupted(error)
             _log.warning("treating the undecodable value of %s as a miss: %r", format_key(key), error)

@@ -25,8 +25,6 @@ _SIGNED: Final = b"\xffs"
 """The end of a signed value. A pickle ends with a full stop, and a counter with a digit."""
 _MAC_BYTES: Final = 16
 _TRAILER_BYTES: Final = _MAC_BYTES + len(_SIGNED)
-RECENT_BYTES: Final = 4 * 1024 * 1024
-_RECORD_BYTES: Final = 300
 
 _HARMLESS: Final = {
     (kind.__module__, kind.__name__): kind
@@ -81,35 +79,11 @@ def is_signed(data: bytes) -> bool:
 
 def verified(secrets: Collection[str | bytes], key: str, signed: bytes) -> bytes:
     """Returns the data without its signature. Raises Untrusted unless one of the secrets has made that."""
-    trailer = signed[-_TRAILER_BYTES:]
-    secret, data = _recent.entries.get((key, trailer), ("", b""))
-    if secret and secret in secrets and len(signed) == len(data) + _TRAILER_BYTES and signed.startswith(data):
-        return data
-    data = signed[:-_TRAILER_BYTES]
+    data, trailer = signed[:-_TRAILER_BYTES], signed[-_TRAILER_BYTES:]
     for secret in secrets:
         if secret and hmac.compare_digest(trailer, _mac(secret, key, data) + _SIGNED):
-            _recent.add(key, trailer, secret, data)
             return data
     raise Untrusted("it was not signed with our secret, or not for this key")
-
-
-class _Recent:
-    """The values that were verified last. Comparing one is some twenty times as fast as hashing it again."""
-
-    def __init__(self) -> None:
-        self.entries: dict[tuple[str, bytes], tuple[str | bytes, bytes]] = {}
-        self._bytes = 0
-
-    def add(self, key: str, trailer: bytes, secret: str | bytes, data: bytes) -> None:
-        size = _RECORD_BYTES + len(key) + len(data)
-        if size <= RECENT_BYTES // 8:
-            self._bytes += size
-            if self._bytes > RECENT_BYTES:  # Threads share it without a lock, and hot values soon return.
-                self.entries, self._bytes = {}, size
-            self.entries[key, trailer] = secret, data
-
-
-_recent: Final = _Recent()
 
 
 def _mac(secret: str | bytes, key: str, data: bytes) -> bytes:
