@@ -361,6 +361,10 @@ class InternalError(CacheServiceError):
     reason = "INTERNAL"
 
 
+TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
+"""The errors after which the same call may succeed later."""
+
+
 def format_names(names: Iterable[str], limit: int = 10) -> str:
     """Lists names in order for a message: at most `limit`, and then the number of the others."""
     ordered = sorted(names)

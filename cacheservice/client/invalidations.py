@@ -29,12 +29,11 @@ from cacheservice.errors import (
     APPLIED,
     INVALIDATION_KEY,
     REFUSED,
+    TRANSIENT,
     CacheServiceError,
-    DeadlineExceeded,
     FailedPrecondition,
     InternalError,
     InvalidArgument,
-    Overloaded,
     Unavailable,
 )
 from cacheservice.key_filters import prefix_of, sparing
@@ -50,7 +49,6 @@ CACHED_KEYS = sparing()
 _MIN_ATTEMPT_SECONDS = 1.0
 _MAX_ATTEMPT_SECONDS = 60.0
 _POLL_SECONDS = 0.005
-_TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
 _LOST = (*NO_RESPONSE, InternalError, CacheServiceError)
 """The exact types of errors after which an attempt may still be running. The last is the status UNKNOWN."""
 
@@ -97,7 +95,7 @@ class Invalidation:
         except CallFailed as failure:
             error = from_call(*failure.status)
             is_lost = type(error) in _LOST
-            may_have_begun = failure.maybe_executed and (is_lost or isinstance(error, _TRANSIENT))
+            may_have_begun = failure.maybe_executed and (is_lost or isinstance(error, TRANSIENT))
             outcome = error.metadata.get(INVALIDATION_KEY, None if may_have_begun else REFUSED)
             self.is_in_doubt = was_in_doubt if outcome == REFUSED else outcome != APPLIED
             if outcome or not is_lost:
@@ -218,7 +216,7 @@ async def _repeat(
             if isinstance(error, InvalidArgument):  # The lost attempt fails alike.
                 _log.warning("the repeat of an invalidation was rejected: %s", error)
                 return
-            if not (has_warned or isinstance(error, _TRANSIENT)):
+            if not (has_warned or isinstance(error, TRANSIENT)):
                 has_warned = True
                 _log.warning("writes wait, because an invalidation cannot be repeated: %s", error)
             if nodes.time() - began > timeout / 3:

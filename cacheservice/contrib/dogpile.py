@@ -34,11 +34,9 @@ from cacheservice.contrib import pickles
 from cacheservice.contrib.pickles import Format
 from cacheservice.contrib.shared_client import SharedClient
 from cacheservice.errors import (
+    TRANSIENT,
     CacheServiceError,
-    DeadlineExceeded,
     LockBusy,
-    Overloaded,
-    Unavailable,
     format_key,
 )
 from cacheservice.util.backoff import Backoff
@@ -224,7 +222,7 @@ class _Locks:
         except LockBusy:
             result = False
         except CacheServiceError as error:
-            if isinstance(error, Unavailable | DeadlineExceeded | Overloaded) and self._is_failover(began):
+            if isinstance(error, TRANSIENT) and self._is_failover(began):
                 return False
             shared.failed(error, began)
             return True

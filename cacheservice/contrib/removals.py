@@ -13,7 +13,7 @@ from cacheservice.contrib import failed_writes
 from cacheservice.contrib.failed_writes import FailedWrites, Kind
 from cacheservice.contrib.lifetime import is_long_lived
 from cacheservice.contrib.name_set import NameSet
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, Overloaded, Unavailable
+from cacheservice.errors import TRANSIENT, CacheServiceError, Unavailable
 from cacheservice.limits import MAX_INVALIDATED_TAGS
 
 _log = logging.getLogger(__name__)
@@ -47,7 +47,8 @@ class ThreadRemovals:
         outage, lost = None, None
         for kind, names in outdated:
             if (error := outage or self._attempt(kind, names)) is not None:
-                outage = error if _may_pass(error) else None  # The other calls would add up their timeouts.
+                # The other calls would add up their timeouts.
+                outage = error if isinstance(error, TRANSIENT) else None
                 if not (outage and is_long_lived() and self._failed.add(kind, names, _scope(names))):
                     lost = error
         _report(lost, may_raise=may_raise)
@@ -80,7 +81,7 @@ class TaskRemovals:
         outage, lost = None, None
         for kind, names in outdated:
             if (error := outage or await self._attempt(kind, names)) is not None:
-                outage = error if _may_pass(error) else None
+                outage = error if isinstance(error, TRANSIENT) else None
                 if not (outage and is_long_lived() and self._queue(kind, names)):
                     lost = error
         _report(lost, may_raise=may_raise)
@@ -105,7 +106,7 @@ class TaskRemovals:
         try:
             while self._failed:
                 error = await self._attempt(*self._failed[0])
-                if error is not None and _may_pass(error):
+                if isinstance(error, TRANSIENT):
                     await asyncio.sleep(failed_writes.RETRY_SECONDS)
                 else:
                     self._bytes -= _size(self._failed.pop(0)[1])
@@ -118,10 +119,6 @@ class TaskRemovals:
 
 def _send(cache: Any, kind: Kind, names: list[str]) -> Any:
     return cache.delete_many(names) if kind == "key" else cache.invalidate_tag(*names)
-
-
-def _may_pass(error: CacheServiceError) -> bool:
-    return isinstance(error, Unavailable | DeadlineExceeded | Overloaded)
 
 
 def _scope(names: list[str]) -> str:

@@ -27,12 +27,10 @@ from cacheservice.client.scan import PAGE_SIZE
 from cacheservice.clock import Clock
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
+    TRANSIENT,
     CacheServiceError,
-    DeadlineExceeded,
     InvalidArgument,
-    Overloaded,
     ResourceExhausted,
-    Unavailable,
     WrongKind,
 )
 from cacheservice.keys import NamespaceCounts
@@ -55,7 +53,6 @@ _POLL_SECONDS = 0.2
 RETRY_SECONDS = (0.1, 0.5, 2.0, 5.0)
 """Delays between the retries of writes that failed with a transient error."""
 
-_TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
 _MIN_TTL_SECONDS = 0.001
 
 TITLE: Final = b"cacheservice backup "
@@ -285,7 +282,7 @@ class Restore:
                 )
             )
         except (ResourceExhausted, InvalidArgument) as error:
-            if isinstance(error, _TRANSIENT):
+            if isinstance(error, TRANSIENT):
                 raise
             # The request exceeds the cluster's max_message_bytes.
             if len(requests) == 1:
@@ -298,7 +295,7 @@ class Restore:
         for request, result in zip(requests, response.results, strict=True):
             if result.HasField("error"):
                 refusal = from_status(result.error)
-                if may_retry and isinstance(refusal, _TRANSIENT):
+                if may_retry and isinstance(refusal, TRANSIENT):
                     retries.append(request)
                 else:
                     self.tally.leave_out(reason_of(refusal), request.key)

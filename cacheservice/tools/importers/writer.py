@@ -17,13 +17,11 @@ from cacheservice.client.commands import parts
 from cacheservice.clock import Clock
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
+    TRANSIENT,
     AnswerTooLarge,
     CacheServiceError,
-    DeadlineExceeded,
     InvalidArgument,
-    Overloaded,
     ResourceExhausted,
-    Unavailable,
     WrongKind,
 )
 from cacheservice.limits import MAX_TTL_SECONDS
@@ -41,8 +39,6 @@ Postponed = dict[str, CacheServiceError | None]
 
 EXCEEDS_MESSAGE_LIMIT = "entry is larger than a message to the nodes may be (max_message_bytes)"
 
-TRANSIENT = (Unavailable, DeadlineExceeded, Overloaded)
-"""Errors after which a retry may succeed."""
 _NO_TOKEN = b""
 
 _RELEASED_AT_A_TIME = 32
