@@ -120,7 +120,8 @@ func (p predicate) findInGroup(members []error, depth int) finding {
 func wrappedBy(err error) []error {
 	if name, _ := typeOf(err); name == "pgconn.ConnectError" {
 		// Its group also has the refusal of TLS, after which pgx has tried without.
-		if refusal, ok := errors.AsType[sqlError](err); ok {
+		var refusal sqlError
+		if errors.As(err, &refusal) {
 			return []error{refusal}
 		}
 	}

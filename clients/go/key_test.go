@@ -91,14 +91,14 @@ func valueOf(kind, text string) any {
 
 func TestKeySpellsNamedTypesAndPointers(t *testing.T) {
 	type id string
-	key := must(Key("a:{id}:{month}:{page}:{size}:{text}", id("None"), time.May, (*int)(nil), new(uint8(7)), "\xff"))
+	key := must(Key("a:{id}:{month}:{page}:{size}:{text}", id("None"), time.May, (*int)(nil), &[]uint8{7}[0], "\xff"))
 	fixture{T: t}.equal(key, "a:'None':5:None:7:bytes(ff)")
 }
 
 func TestKeyRefusesWhatOtherLanguagesWouldSpellDifferently(t *testing.T) {
 	f := fixture{T: t}
 	for _, spell := range []func(string, ...any) (string, error){Key, Tag} {
-		for _, value := range []any{time.Now(), time.Second, new(time.Second), [16]byte{}, net.IPv6loopback, big.NewInt(1), []string{"a"}} {
+		for _, value := range []any{time.Now(), time.Second, new(time.Duration), [16]byte{}, net.IPv6loopback, big.NewInt(1), []string{"a"}} {
 			_, err := spell("a:{x}", value)
 			f.is(err, ErrInvalidArgument)
 			f.equal(strings.Contains(err.Error(), `{x} in "a:{x}"`), true)

@@ -138,10 +138,10 @@ func (c Cache[T]) encoding(loader Loader[T]) Loader[[]byte] {
 		}
 		data, err := c.encode(value)
 		if err != nil {
-			return nil, &unencodable{err, new(value)}
+			return nil, &unencodable{err, ptr(value)}
 		}
 		if _, err := c.decode(bytes.Clone(data)); err != nil {
-			return nil, &unencodable{invalid("value", "one that the codec can read back", err), new(value)}
+			return nil, &unencodable{invalid("value", "one that the codec can read back", err), ptr(value)}
 		}
 		return data, nil
 	}
@@ -671,7 +671,7 @@ func (l load) release(ctx context.Context, lease *driver.LeaseAt, result outcome
 func (l load) end(ctx context.Context, lease *driver.LeaseAt, result outcome, took time.Duration) outcome {
 	request := l.options.request(l.key, result.data)
 	if l.options.hasTTL && l.options.ttl == 0 {
-		request.ExpiresByDefault = new(false)
+		request.ExpiresByDefault = ptr(false)
 	}
 	switch _, isUnencodable := result.err.(*unencodable); {
 	case lease == nil:

@@ -90,8 +90,8 @@ func (c *Client) acquire(caller context.Context, key string, ttl time.Duration, 
 
 // mayBeHeld reports whether a lock is refused only until an unknown holder's time is up, which is no outage.
 func mayBeHeld(err error) bool {
-	e, ok := errors.AsType[*Error](err)
-	return ok && e.Is(ErrLockUnavailable) && e.Metadata["retry_after_ms"] != ""
+	var e *Error
+	return errors.As(err, &e) && e.Is(ErrLockUnavailable) && e.Metadata["retry_after_ms"] != ""
 }
 
 // Token returns the fencing token, which is higher than that of every earlier holder.
@@ -250,7 +250,7 @@ func (r *releases) close() {
 func (l *Lock) remove(ctx context.Context) error {
 	for range maxLockWrites {
 		// No entry has version 1, but the call waits for an abandoned write.
-		if deleted, err := l.cluster.delete(ctx, l.key, new(max(l.version, 1))); deleted || err != nil {
+		if deleted, err := l.cluster.delete(ctx, l.key, ptr(max(l.version, 1))); deleted || err != nil {
 			return err
 		}
 		if err := l.readVersion(ctx); err != nil {

@@ -38,7 +38,8 @@ func (s span) end(err *error) {
 		s.SetAttributes(attribute.String("cacheservice.outcome", "miss"))
 	case err != nil && err != ErrConflict && err != ErrLockBusy:
 		name := fmt.Sprintf("%T", err)
-		if e, ok := errors.AsType[*Error](err); ok {
+		var e *Error
+		if errors.As(err, &e) {
 			name = e.Code.String()
 		}
 		s.SetAttributes(attribute.String("error.type", name))
