@@ -65,7 +65,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
         .disableServiceConfigLookUp()
         .keepAliveTime(10, SECONDS)
         .keepAliveTimeout(5, SECONDS)
-        .maxInboundMessageSize(32 << 20)
+        .maxInboundMessageSize(1 << 30) // The most that max_message_bytes can be. The nodes enforce theirs.
         .build());
   }
 
