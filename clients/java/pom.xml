@@ -9,9 +9,12 @@
     <module>spring-boot-starter</module>
   </modules>
   <properties>
-    <!-- Those of Spring Boot 4.2. Generated code needs a protobuf runtime that is at least as new as its protoc. -->
+    <!-- Generated code needs a runtime that is at least as new as its generator, so these are the oldest supported. -->
+    <protoc.version>3.25.5</protoc.version>
+    <protoc-gen-grpc.version>1.68.1</protoc-gen-grpc.version>
+    <!-- For an application that chooses none. This protobuf is the one that this gRPC asks for. -->
     <grpc.version>1.84.1</grpc.version>
-    <protobuf.version>4.36.2</protobuf.version>
+    <protobuf.version>3.25.9</protobuf.version>
     <opentelemetry.version>1.68.0</opentelemetry.version>
     <junit.version>6.1.3</junit.version>
     <maven.compiler.release>17</maven.compiler.release>

@@ -21,7 +21,6 @@ import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
 import org.springframework.boot.autoconfigure.ssl.SslProperties;
-import org.springframework.boot.cache.autoconfigure.CacheAutoConfiguration;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.boot.ssl.SslBundles;
@@ -41,7 +40,9 @@ import org.springframework.web.bind.annotation.ExceptionHandler;
  * Makes a client and a CacheManager if {@code cacheservice.addresses} is set. The manager takes the place of those that
  * Spring Boot finds on the class path, but gives way to the application's own, and to {@code spring.cache.type}.
  */
-@AutoConfiguration(before = CacheAutoConfiguration.class)
+@AutoConfiguration(beforeName = {
+  "org.springframework.boot.autoconfigure.cache.CacheAutoConfiguration", // Spring Boot 3
+  "org.springframework.boot.cache.autoconfigure.CacheAutoConfiguration"})
 @Conditional(CacheserviceAutoConfiguration.HasAddresses.class)
 @EnableConfigurationProperties(CacheserviceProperties.class)
 public final class CacheserviceAutoConfiguration {
