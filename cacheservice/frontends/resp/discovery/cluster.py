@@ -22,8 +22,10 @@ def _describe(connection: Connection, *, is_probe: bool = False) -> list[Endpoin
     """Returns the client's master and replicas. Clients take the refusal for that of a standalone Redis."""
     allowed = connection.port.settings.redis_cluster_clients
     if allowed == "none" or (allowed == "explicit" and (is_probe or is_probing(connection))):
+        # Ruby's cluster client goes on to CLUSTER NODES only after these first words.
+        prefix = "Unknown subcommand 'SHARDS', as for the " if is_probe else ""
         raise Error(
-            "ERR unknown command 'CLUSTER' for this client, which would change its mode; "
+            f"ERR {prefix}unknown command 'CLUSTER' for this client, which would change its mode; "
             'redis_cluster_clients = "all" allows it'
         )
     described = Directory.of(connection).nodes_for(connection)
@@ -36,7 +38,7 @@ def slots(connection: Connection, _: list[bytes]) -> Reply:
     return [[0, SLOTS - 1, *([each.host, each.port, each.id, Map([])] for each in _describe(connection))]]
 
 
-@command("cluster|shards", 2, 'Needs `redis_cluster_clients = "all"`. Clients fall back to `CLUSTER SLOTS`.')
+@command("cluster|shards", 2, 'Needs `redis_cluster_clients = "all"`. Clients fall back to `SLOTS` or `NODES`.')
 def shards(connection: Connection, _: list[bytes]) -> Reply:
     port = "port" if connection.port.settings.tls_cert is None else "tls-port"
     nodes = [

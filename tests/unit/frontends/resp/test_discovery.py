@@ -130,6 +130,13 @@ async def test_a_probe_needs_the_setting(greeting: str, probe: str, allowed: str
         assert ("redis_cluster_clients" in reply) if allowed == "explicit" else not isinstance(reply, str)
 
 
+async def test_the_refusal_of_shards_has_the_words_that_clients_look_for(redis: RedisClient) -> None:
+    refusal, nodes = await redis.pipeline("CLUSTER SHARDS", "CLUSTER NODES")
+    assert "ERR Unknown subcommand" in refusal[:23]  # Ruby's cluster client then asks for the nodes.
+    assert "unknown command 'CLUSTER'" in refusal  # valkey-go then stays in standalone mode.
+    assert b"connected 0-16383" in nodes
+
+
 async def test_glide_may_select_a_database_in_cluster_mode(redis: RedisClient) -> None:
     *_, slots = await redis.pipeline("SELECT 3", "CLIENT SETINFO LIB-NAME GlidePy", "CLUSTER SLOTS")
     assert slots[0][:2] == [0, 16_383]
