@@ -224,7 +224,9 @@ def warm(
     targets = split_targets(target)
     function = _import_loader(loader)
     try:
-        keys = _hot_keys(source, limit) or _most_read(read_trace(source, None, trace_format), limit)
+        keys = _hot_keys(source, limit) or _most_read(
+            read_trace(source, None, trace_format, is_key_list=True), limit
+        )
     except ValueError as error:
         fail(str(error))
     if not keys:

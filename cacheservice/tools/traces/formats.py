@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import io
 import logging
+import re
 import zlib
 from collections import Counter
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ from cacheservice.tools.traces.request import (
     quote_line,
 )
 from cacheservice.tools.traces.research import ARC, CACHELIB, LIRS, ORACLE_GENERAL, TWITTER
+from cacheservice.util.text_files import NotText, decode_text
 
 FORMATS: Final = {
     each.name: each for each in (KEYS, REDIS, MEMCACHED, ORACLE_GENERAL, TWITTER, CACHELIB, LIRS, ARC)
@@ -37,11 +39,14 @@ _MAX_KINDS: Final = 100
 
 _log = logging.getLogger(__name__)
 
-READ_ERRORS = (EOFError, OSError, UnicodeDecodeError, zlib.error, zstandard.ZstdError)
+READ_ERRORS = (EOFError, OSError, zlib.error, zstandard.ZstdError)
 """Exceptions from reading a truncated or corrupt log file."""
 
 _HEAD_BYTES = 1 << 16
 _CHUNK_BYTES = 1 << 16
+_FEW_REQUESTS: Final = 10
+_REMEMBERED_KEYS: Final = 200_000
+_WEB_REQUEST: Final = re.compile(r'"[A-Z]{3,7} \S+ HTTP/[\d.]+"|^#Fields: ')
 
 
 def read_trace(
@@ -51,29 +56,77 @@ def read_trace(
     ignored: Counter[str] | None = None,
     *,
     follows_ttls: bool = False,
+    is_key_list: bool = False,
 ) -> Iterator[Request]:
     """Streams up to `limit` requests from a plain, .gz or .zst access log.
 
     `name` selects the format, which is detected by default. Raises ValueError for an unknown format, a
     malformed line, or a corrupt or truncated file.
 
-    Unsupported commands that could affect the result are counted in `ignored`, and logged as a warning.
+    Unsupported commands that could affect the result are counted in `ignored`, and logged as a warning, as
+    are signs that the log is misread. With `is_key_list`, keys need not repeat, but must surely be whole.
     """
     ignored = Counter() if ignored is None else ignored
     try:
         with open_log(path) as (head, content):
-            if not head:
+            if len(head) < _HEAD_BYTES and not head.strip():
                 return
             form = detect_format(path, head) if name is None else FORMATS[name]
-            found = form.read(content) if follows_ttls else map(_without_ttl_changes, form.read(content))
-            yield from islice(_requests(found, ignored), limit)
+            _check_beginning(path, head, form, is_key_list)
+            found = form.read(head, content)
+            requests = _requests(found if follows_ttls else map(_without_ttl_changes, found), ignored)
+            requests = islice(requests, limit)
+            yield from requests if is_key_list else _expecting_repeats(path, requests)
+    except (NotText, UnicodeDecodeError):
+        raise ValueError(f"{path} cannot be read: {NotText()}") from None
     except MalformedRecord as error:
-        raise ValueError(f"{path}, {error} is not of the format {form.name}: {form.form}") from None
+        raise ValueError(
+            f"{path}, {error} is not of the format {form.name}: {error.cause or form.form}"
+        ) from None
     except READ_ERRORS as error:
         raise ValueError(f"{path} cannot be read to its end: {error}") from None
     if ignored:
         counts = "; ".join(f"{description}: {count:,}" for description, count in ignored.most_common())
         _log.warning("warning: the result may be off, because these were ignored in %s: %s", path, counts)
+
+
+def _check_beginning(path: Path, head: bytes, form: LogFormat, needs_whole_keys: bool) -> None:
+    if form is not ORACLE_GENERAL:
+        _check_is_text(head)
+    if form is KEYS:
+        _refuse_web_log(path, head)
+    for doubt in form.doubts(head):
+        if doubt.changes_keys and needs_whole_keys:
+            raise ValueError(f"{path}: {doubt.text}")
+        _log.warning("warning: %s: %s", path, doubt.text)
+
+
+def _check_is_text(head: bytes) -> None:
+    """Raises NotText. The last line is left out, because it may be cut within a character."""
+    decode_text(head.rpartition(b"\n")[0] or head)
+
+
+def _refuse_web_log(path: Path, head: bytes) -> None:
+    if any(map(_WEB_REQUEST.search, lines_of(head)[:_FEW_REQUESTS])):
+        raise ValueError(
+            f"{path} is a web server's log, which has no keys of a cache. To take its paths as keys, extract"
+            " them first, as with: awk '{print $7}'"
+        )
+
+
+def _expecting_repeats(path: Path, requests: Iterator[Request]) -> Iterator[Request]:
+    """Passes the requests on, and warns at their end if no key has come twice."""
+    seen: set[int] = set()
+    for request in requests:
+        yield request
+        if hash(request.key) in seen:
+            yield from requests
+            return
+        if len(seen) < _REMEMBERED_KEYS:
+            seen.add(hash(request.key))
+    if len(seen) >= _FEW_REQUESTS:
+        advice = f"is {quote_line(request.key)} a key, and is the log long enough?"
+        _log.warning("warning: no key repeats in %s, so no read can hit: %s", path, advice)
 
 
 def _without_ttl_changes(found: Request | Ignored) -> Request | Ignored:
@@ -100,10 +153,16 @@ def detect_format(path: Path, head: bytes) -> LogFormat:
     found = [each for each in FORMATS.values() if each.matches(head)]
     if len(found) == 1:
         return found[0]
+    _refuse_web_log(path, head)
     where = "" if found else _first_mismatch(head)
     description = "may have several formats" if found else "has none of the formats that can be detected"
     known = "; ".join(f"{each.name} ({each.written_by})" for each in found or FORMATS.values())
-    raise ValueError(f"{path}{where} {description}. --format names the right one: {known}")
+    try:
+        _check_is_text(head)
+        advice = "In a table, name the columns in a first line, such as time,key,size. Otherwise"
+    except NotText as error:
+        where, advice = "", f"If it is meant as text, {error}. Otherwise"
+    raise ValueError(f"{path}{where} {description}. {advice} --format names the right one: {known}")
 
 
 def _first_mismatch(head: bytes) -> str:

@@ -15,7 +15,8 @@ from cacheservice.tools.traces.request import (
     by_lines,
 )
 
-_LINE = re.compile(r"(OK|skipped=\d+|ts=\d+\.\d+ gid=\d+ type=.*)$")
+_LINE = re.compile(r"(OK|skipped=\d+|ts=\d+\.\d+ gid=\d+ type=.*)\s*$")
+_WHOLE = re.compile(r" (size|cfd|clsid)=\d+$")
 _LOOKAHEAD = 1_000
 """Number of requests for which a read is buffered, in case it belongs to a later write.
 
@@ -54,7 +55,7 @@ class _RequestBuffer:
 def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
     buffered = _RequestBuffer()
     for line in lines:
-        if not line.endswith("\n"):
+        if not (line.endswith("\n") or _WHOLE.search(line)):
             break  # The recording stopped in the middle of a line.
         fields = line.split()
         try:

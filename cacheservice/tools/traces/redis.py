@@ -12,10 +12,11 @@ from cacheservice.tools.traces.request import Ignored, LogFormat, MalformedRecor
 
 _COMMAND = re.compile(r'\d+\.\d{6} \[\d+ [^"]+\] "')
 _REMARK = re.compile(
-    r"OK$|$|Warning: |Error: |nohup: |Script (started|done) |\^C|\(error\) |Could not connect "
+    r"OK\s*$|Warning: |Error: |nohup: |Script (started|done) |\^C|\(error\) |Could not connect "
 )
 """Lines of redis-cli itself, and of the programs that people record it with."""
 _ARGUMENT = re.compile(r'"((?:[^"\\]+|\\.)*)"')
+_WHOLE = re.compile(r'[^"]+("([^"\\]|\\.)*+" ?)+')
 _SIZES = 1 << 22
 _POSITIVE = re.compile(r"[1-9][0-9]{0,18}")
 
@@ -78,17 +79,17 @@ class _Sizes:
 def _matches(head: bytes) -> bool:
     lines = lines_of(head)
     commands = [line for line in lines if not _REMARK.match(line)]
-    return all(map(_COMMAND.match, commands)) if commands else "OK" in lines
+    return all(map(_COMMAND.match, commands)) if commands else "OK" in map(str.strip, lines)
 
 
 def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
     sizes = _Sizes()
     first_database = None
     for line in lines:
-        if not line.endswith("\n"):
+        if not (line.endswith("\n") or _WHOLE.fullmatch(line)):
             break  # The recording stopped in the middle of a line.
         time, _, rest = line.partition(" ")
-        client, found, command = rest.rstrip("\n").partition('] "')
+        client, found, command = rest.rstrip().partition('] "')
         if not (found and command.endswith('"')):
             if _REMARK.match(line):
                 continue

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import compress, count
 from typing import BinaryIO, NamedTuple
+
+from cacheservice.util.text_files import ENCODING
 
 _SHOWN_CHARACTERS = 100
 
@@ -36,8 +38,24 @@ class Ignored(NamedTuple):
     times: int = 1
 
 
+class Doubt(NamedTuple):
+    """A sign that a log, although it can be read, does not mean what it is read as."""
+
+    text: str
+    changes_keys: bool = False
+    """Whether the keys that are read may differ from the real ones."""
+
+
+Reader = Callable[[bytes, BinaryIO], Iterator[Request | Ignored]]
+"""Yields the requests of a log, given its beginning and all of it."""
+
+
 class MalformedRecord(ValueError):
     """A line or record does not match the format of its access log."""
+
+    def __init__(self, record: str, cause: str = "") -> None:
+        super().__init__(record)
+        self.cause = cause
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +68,10 @@ class LogFormat:
     """Syntax of one request, for error messages."""
     matches: Callable[[bytes], bool]
     """Whether a log that begins like this has this format."""
-    read: Callable[[BinaryIO], Iterator[Request | Ignored]]
-    """Yields the requests of a log. Raises MalformedRecord with the location of an invalid record."""
+    read: Reader
+    """Raises MalformedRecord with the location of an invalid record."""
+    doubts: Callable[[bytes], Iterable[Doubt]] = lambda _: ()
+    """Questions a log that begins like this."""
 
 
 def quote_line(line: str) -> str:
@@ -62,12 +82,12 @@ def quote_line(line: str) -> str:
 def lines_of(head: bytes) -> list[str]:
     """Returns the complete lines at the beginning of a log, or a single one that is cut off.
 
-    Returns none if it is not text.
+    Empty lines are left out. Returns none if it is not text.
     """
     if b"\0" in head:
         return []
-    *lines, last = head.decode(errors="replace").replace("\r\n", "\n").split("\n")
-    return lines or [last]
+    *lines, last = re.split(r"\r\n?|\n", head.decode(ENCODING, "replace"))
+    return list(filter(str.strip, lines)) or list(filter(str.strip, [last]))
 
 
 def all_lines_match(line: re.Pattern[str]) -> Callable[[bytes], bool]:
@@ -80,22 +100,21 @@ def all_lines_match(line: re.Pattern[str]) -> Callable[[bytes], bool]:
     return matches
 
 
-def by_lines(
-    read: Callable[[Iterator[str]], Iterator[Request | Ignored]],
-) -> Callable[[BinaryIO], Iterator[Request | Ignored]]:
+def by_lines(read: Callable[[Iterator[str]], Iterator[Request | Ignored]]) -> Reader:
     """Makes a reader of logs from a reader of lines.
 
-    The lines end with "\\n", unless cut off. `read` raises MalformedRecord for a line that is
-    not of its format.
+    The lines end with "\\n", except perhaps the last, and none is empty. `read` raises MalformedRecord for
+    a line that is not of its format.
     """
 
-    def read_file(file: BinaryIO) -> Iterator[Request | Ignored]:
+    def read_file(_: bytes, file: BinaryIO) -> Iterator[Request | Ignored]:
         numbers = count(1)
-        with io.TextIOWrapper(file, "utf-8") as text:
+        with io.TextIOWrapper(file, ENCODING) as text:
             try:
                 # `compress` takes a number for each line, which counts them faster than `enumerate`.
-                yield from read(compress(text, numbers))
+                yield from read(filter(str.strip, compress(text, numbers)))
             except MalformedRecord as error:
-                raise MalformedRecord(f"line {next(numbers) - 1}: {quote_line(str(error))}") from None
+                where = f"line {next(numbers) - 1}: {quote_line(str(error))}"
+                raise MalformedRecord(where, error.cause) from None
 
     return read_file

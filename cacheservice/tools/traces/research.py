@@ -15,8 +15,8 @@ from cacheservice.tools.traces.request import (
     Request,
     all_lines_match,
     by_lines,
-    lines_of,
 )
+from cacheservice.tools.traces.tables import Row, Table, by_rows, first_rows, malformed, table_of
 
 # The logs of the authors of ARC (Megiddo and Modha, FAST 2003): ranges of blocks.
 
@@ -46,7 +46,7 @@ ARC = LogFormat(
 # The logs of the authors of LIRS (Jiang and Zhang, SIGMETRICS 2002): a block number on each line.
 
 
-_LIRS_LINE = re.compile(r"(\d+|\*)?$")
+_LIRS_LINE = re.compile(r"(\d+|\*)$")
 
 
 def _read_lirs(lines: Iterator[str]) -> Iterator[Request]:
@@ -54,7 +54,7 @@ def _read_lirs(lines: Iterator[str]) -> Iterator[Request]:
         block = line.strip()
         if block.isdecimal():
             yield Request(block, None, 0.0, "get")
-        elif block not in ("*", ""):
+        elif block != "*":
             # "*" made their simulator print its state, which can be anywhere. Requests may follow it.
             raise MalformedRecord(line)
 
@@ -91,7 +91,7 @@ def _is_oracle_general(head: bytes) -> bool:
     )
 
 
-def _read_oracle_general(file: BinaryIO) -> Iterator[Request]:
+def _read_oracle_general(_head: bytes, file: BinaryIO) -> Iterator[Request]:
     number = 0
     while data := file.read(_RECORDS_AT_A_TIME * _RECORD.size):
         whole = len(data) // _RECORD.size
@@ -120,29 +120,48 @@ _TWITTER_OPERATIONS = {
     "delete": "delete",
     **dict.fromkeys(("set", "add", "replace", "cas", "append", "prepend", "incr", "decr"), "set"),
 }
-_TWITTER_LINE = re.compile(rf"\d+,.+,\d+,\d+,\d+,({'|'.join(_TWITTER_OPERATIONS)}),\d+\s*$")
+_TWITTER_COLUMNS = ("time", "key", "key_size", "size", "client", "op", "ttl")
+_TWITTER_LINE = re.compile(rf"\d+,.+,\d+,\d+,\d+,({'|'.join(_TWITTER_OPERATIONS)}),\d+\s*$", re.IGNORECASE)
 
 
-def _read_twitter(lines: Iterator[str]) -> Iterator[Request | Ignored]:
-    for line in lines:
+def _is_twitter_row(row: Row) -> bool:
+    return bool(_TWITTER_LINE.match(",".join(row)))
+
+
+def _twitter_layout(head: bytes) -> Table:
+    return table_of(head, _is_twitter_row)
+
+
+def _is_twitter(head: bytes) -> bool:
+    table = _twitter_layout(head)
+    if table.names:
+        return table.names == _TWITTER_COLUMNS
+    rows = first_rows(table, head)
+    return bool(rows) and all(map(_is_twitter_row, rows))
+
+
+def _read_twitter(table: Table, rows: Iterator[Row]) -> Iterator[Request | Ignored]:
+    if table.names not in ((), _TWITTER_COLUMNS):
+        raise malformed(table, next(rows, table.names))
+    for row in rows:
         try:
-            time, rest = line.split(",", 1)
-            # Keys may have commas.
-            key, _, size, _, operation, ttl = rest.rsplit(",", 5)
+            # Keys may have commas, without quotes.
+            time, start, *rest, _, size, _, operation, ttl = row
+            key, operation = table.delimiter.join([start, *rest]), operation.lower()
             if operation in ("add", "replace", "cas"):
                 yield Ignored(f"the condition of {operation}")
             # A read that found nothing has the size 0.
             yield Request(key, int(size) or None, float(ttl), _TWITTER_OPERATIONS[operation], float(time))
         except (KeyError, ValueError):
-            raise MalformedRecord(line) from None
+            raise malformed(table, row) from None
 
 
 TWITTER = LogFormat(
     "twitter",
     "Twitter, for research",
     "time,key,key-size,size,client,op,ttl",
-    all_lines_match(_TWITTER_LINE),
-    by_lines(_read_twitter),
+    _is_twitter,
+    by_rows(_twitter_layout, _read_twitter),
 )
 
 
@@ -152,6 +171,7 @@ TWITTER = LogFormat(
 
 
 _NEEDED = {"key", "op", "size"}
+_TYPICAL = {"op_time", "op_count", "key_size"}
 _CACHELIB_OPERATIONS = {
     "GET": "get",
     "GET_LEASE": "get",
@@ -161,24 +181,29 @@ _CACHELIB_OPERATIONS = {
 }
 
 
+def has_research_columns(table: Table) -> bool:
+    """Whether a table's header is that of Twitter's or Meta's logs."""
+    return _NEEDED.issubset(table.names) and not _TYPICAL.isdisjoint(table.names)
+
+
 def _is_cachelib(head: bytes) -> bool:
-    return any(_NEEDED.issubset(line.split(",")) for line in lines_of(head)[:1])
+    table = table_of(head)
+    return has_research_columns(table) and table.names != _TWITTER_COLUMNS
 
 
-def _read_cachelib(lines: Iterator[str]) -> Iterator[Request | Ignored]:
-    names = next(lines, "").rstrip("\n").split(",")
-    if not _NEEDED.issubset(names):
-        raise MalformedRecord(",".join(names))
-    for line in lines:
+def _read_cachelib(table: Table, rows: Iterator[Row]) -> Iterator[Request | Ignored]:
+    if not _NEEDED.issubset(table.names):
+        raise malformed(table, next(rows, table.names))
+    for cells in rows:
         try:
-            row = dict(zip(names, line.rstrip("\n").split(","), strict=True))
-            operation = _CACHELIB_OPERATIONS.get(row["op"])
+            row = dict(zip(table.names, cells, strict=True))
+            operation = _CACHELIB_OPERATIONS.get(row["op"].strip().upper())
             time = float(row["op_time"]) if "op_time" in row else None
             # A read that found nothing has the size 0.
             size, ttl = int(row["size"]) or None, float(row.get("ttl") or 0)
             times = int(row.get("op_count", 1))
         except ValueError:
-            raise MalformedRecord(line) from None
+            raise malformed(table, cells) from None
         if operation is None:  # CacheBench leaves these out, too.
             yield Ignored(row["op"][:40], times)
         else:
@@ -190,5 +215,5 @@ CACHELIB = LogFormat(
     "Meta, for CacheLib's CacheBench",
     "key,op,size and others, as the first line names them",
     _is_cachelib,
-    by_lines(_read_cachelib),
+    by_rows(table_of, _read_cachelib),
 )

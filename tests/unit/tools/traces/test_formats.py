@@ -123,6 +123,21 @@ def test_a_long_log_is_detected_by_its_beginning(tmp_path: Path, name: str, line
     assert sum(1 for _ in read_trace(path)) == repeats * len(requests)
 
 
+@pytest.mark.parametrize("name", [name for name, (content, _) in LOGS.items() if isinstance(content, str)])
+def test_a_mark_empty_lines_and_a_missing_last_line_end_change_nothing(tmp_path: Path, name: str) -> None:
+    content, requests = LOGS[name]
+    assert isinstance(content, str)
+    path = write(tmp_path / "log", "\ufeff" + content.rstrip().replace("\n", "\r\n\r\n"))
+    assert list(read_trace(path)) == requests
+
+
+def test_the_tables_of_research_may_have_a_title_and_semicolons(tmp_path: Path) -> None:
+    cachelib = write(tmp_path / "cachelib", "A title\n" + CACHELIB.replace(",", ";"))
+    twitter = write(tmp_path / "twitter", f"A title\n{FORMATS['twitter'].form}\n{TWITTER}")
+    assert list(read_trace(cachelib)) == LOGS["cachelib"][1]
+    assert list(read_trace(twitter)) == LOGS["twitter"][1]
+
+
 def test_the_columns_of_cachelib_have_names(tmp_path: Path) -> None:
     assert list(read_trace(write(tmp_path / "log", OLD_CACHELIB))) == [Request("1668757755", 82, 0, "set")]
 
