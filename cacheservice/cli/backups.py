@@ -24,6 +24,7 @@ from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Json,
     Target,
+    checked_prefix,
     fail,
     pluralize,
     print_json,
@@ -47,7 +48,9 @@ from cacheservice.tools.importers.arrivals import Arrivals
 _TIMEOUT_SECONDS = 30.0
 _PIPE = "-"
 
-PrefixOption = Annotated[str, typer.Option("--prefix", help="Only keys with this prefix.")]
+PrefixOption = Annotated[
+    str, typer.Option("--prefix", callback=checked_prefix, help="Only keys with this prefix.")
+]
 
 
 @with_tls_flags

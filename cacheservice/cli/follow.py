@@ -28,12 +28,15 @@ from cacheservice.tools.follow.follower import Config, Follower
 from cacheservice.tools.follow.invalidator import Invalidator
 from cacheservice.tools.follow.kinds import Kinds
 from cacheservice.tools.follow.mapping import Table, parse_mapping
-from cacheservice.tools.follow.problems import Problem, describe
+from cacheservice.tools.follow.problems import Problem, describe, pattern_problems
 from cacheservice.tools.follow.sample import sample_entries
 from cacheservice.tools.follow.source import Source
 from cacheservice.tools.follow.status import Status, serve_status
 from cacheservice.util.address import split_address
+from cacheservice.util.text_files import decode_text
 from cacheservice.util.units import normalize_size
+
+_log = logging.getLogger(__name__)
 
 _MIN_WAL_BYTES = 64 * 1024**2
 
@@ -98,6 +101,7 @@ def follow(
     """
     source, status = _source(url, max_lag, publication, max_wal), Status()
     config = Config(_read_mapping(mapping, source.default_schema), max_lag, repeat_after=repeat_after)
+    patterns = list(pattern_problems(config.tables))
     with (
         as_service(FOLLOWER_NAMESPACE),
         closing(Invalidator(open_client(split_targets(target)), status)) as cache,
@@ -105,13 +109,15 @@ def follow(
         follower = Follower(source, config, cache, status)
         if check:
             try:
-                problems = follower.check()
+                problems = [*patterns, *follower.check()]
                 if all(each.is_note for each in problems):
                     problems += _sample(target, source.column_kinds(config.tables))
             except follower.failures as error:
                 fail(describe(error))
         else:
             _become_server(status, http_listen, hung_seconds=5 * max_lag)
+            for pattern in patterns:
+                _log.warning("%s", pattern)
             # Signal handlers do not run while the main thread waits in libpq.
             with ThreadPoolExecutor(1) as thread:
                 problems = thread.submit(follower.run, Event()).result()
@@ -148,7 +154,7 @@ def _source(url: str, timeout: float, publication: str, max_wal: int) -> Source:
 
 def _read_mapping(path: Path, default_schema: str) -> list[Table]:
     try:
-        return parse_mapping(path.read_text(encoding="utf-8"), default_schema)
+        return parse_mapping(decode_text(path.read_bytes()), default_schema)
     except OSError as error:
         fail(f"--mapping: {error.strerror}", code=2)
     except ValueError as error:

@@ -13,6 +13,7 @@ import typer
 from cacheservice.errors import CacheServiceError, Unavailable
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.util.address import split_address, split_list
+from cacheservice.util.patterns import prefix_warning
 from cacheservice.util.units import A_DURATION, format_duration, parse_duration
 
 DEFAULT_TARGET = "127.0.0.1:7700"
@@ -46,6 +47,13 @@ def hint(message: str) -> None:
     """Prints advice to stderr, unless it is empty."""
     if message:
         print(f"hint: {message}", file=sys.stderr)
+
+
+def checked_prefix(prefix: str) -> str:
+    """A callback for --prefix, which warns of a pattern."""
+    if warning := prefix_warning(prefix):
+        print(f"warning: --prefix: {warning}", file=sys.stderr)
+    return prefix
 
 
 def duration_parser(low: float = 0, high: float = MAX_TTL_SECONDS) -> Callable[[str], float]:

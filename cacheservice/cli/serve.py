@@ -38,6 +38,7 @@ from cacheservice.server.process.sizing import KERNEL_FACTOR, max_memory_for_lim
 from cacheservice.server.process.stop_signals import ignore_stop_signals, on_stop_signal
 from cacheservice.server.running import serve as serve_node
 from cacheservice.util.address import join_address, split_address
+from cacheservice.util.patterns import namespace_warning
 from cacheservice.util.setting_names import ENV_PREFIX, flag_of
 
 _log = logging.getLogger(__name__)
@@ -82,6 +83,7 @@ def _load_settings(flags: Mapping[str, str | None]) -> tuple[Settings, bool, lis
     if settings.redis_scripts and lupa_folder() is None:
         fail(MISSING_LUA, code=2)
     ignored = [f"{name} is not a setting, and has no effect" for name in unknown_variables(os.environ)]
+    ignored += filter(None, map(namespace_warning, settings.namespaces))
     return settings, lends, [*ignored, warning] if warning else ignored
 
 

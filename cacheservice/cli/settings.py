@@ -22,6 +22,7 @@ from cacheservice.server.config import (
     Settings,
 )
 from cacheservice.util.setting_names import ENV_PREFIX, flag_of, variable_of
+from cacheservice.util.text_files import NotText, decode_text
 from cacheservice.util.units import A_DURATION, A_SIZE
 
 _CLIENT_VARIABLES = ("TARGET", "TLS_TOKEN")
@@ -151,12 +152,12 @@ def _read_file(file: Path, label: str) -> dict[str, Any]:
     if not os.path.isfile(file):  # Path.is_file raises without the right to search the folder.
         raise InvalidSettings(f"{label} must be an existing file, got {str(file)!r}")
     try:
-        text = file.read_text("utf-8")
+        text = decode_text(file.read_bytes())
         return tomllib.loads(text)
     except OSError as error:
         raise InvalidSettings(f"{label}: cannot read {file}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise InvalidSettings(f"{file} is not valid TOML: it must be UTF-8 text") from None
+    except NotText as error:
+        raise InvalidSettings(f"{file} is not valid TOML: {error}") from None
     except tomllib.TOMLDecodeError as error:
         raise InvalidSettings(f"{file} is not valid TOML: {error}{_syntax_hint(text, error)}") from None
 

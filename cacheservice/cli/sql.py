@@ -32,6 +32,7 @@ from cacheservice.cli.output import (
 from cacheservice.client import Client
 from cacheservice.client.values.keys import checked_keys
 from cacheservice.errors import CacheServiceError, InvalidArgument, Unavailable
+from cacheservice.util.text_files import NotText, decode_text
 
 if TYPE_CHECKING:
     from cacheservice.client.sql import QueryEngine, Report, Result, Table
@@ -94,11 +95,13 @@ def sql(
             elif query is not None:
                 _print(engine, query, output)
             else:
-                statements, rest = split_statements(sys.stdin.read())
+                statements, rest = split_statements(decode_text(sys.stdin.buffer.read()))
                 for statement in filter(None, [*statements, rest]):
                     _print(engine, statement, output)
         except CacheServiceError as error:
             fail(_message(error), code=2 if isinstance(error, InvalidArgument) else 1)
+        except NotText as error:
+            fail(f"the standard input: {error}", code=2)
         except BrokenPipeError:
             raise  # Typer then exits without a message, as `| head` expects.
         except OSError as error:
@@ -107,7 +110,8 @@ def sql(
 
 def _read_tables(path: Path, table: Callable[..., Table]) -> dict[str, Table]:
     try:
-        return {name: table(**options) for name, options in tomllib.loads(path.read_text()).items()}
+        sections = tomllib.loads(decode_text(path.read_bytes()))
+        return {name: table(**options) for name, options in sections.items()}
     except (OSError, ValueError, TypeError, InvalidArgument) as error:
         fail(f"--tables {path}: {error}", code=2)
 

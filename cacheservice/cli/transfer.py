@@ -26,6 +26,7 @@ from cacheservice.cli.output import (
     STOPPED_MESSAGE,
     Json,
     Target,
+    checked_prefix,
     fail,
     pluralize,
     print_json,
@@ -265,7 +266,9 @@ def _open_source(source: str, selects: KeyFilter, page: int, database: int | Non
 def copy(
     source: Annotated[str, typer.Option("--from", help=f"The source cluster: {_NODES}")],
     target: Annotated[str, typer.Option("--to", help=f"The target cluster: {_NODES}")],
-    prefix: Annotated[str, typer.Option("--prefix", help="Copy only keys with this prefix.")] = "",
+    prefix: Annotated[
+        str, typer.Option("--prefix", callback=checked_prefix, help="Copy only keys with this prefix.")
+    ] = "",
     all_namespaces: Annotated[
         bool, typer.Option("--all-namespaces", help="Also copy journaled, strict and noeviction namespaces.")
     ] = False,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
@@ -42,6 +43,9 @@ from cacheservice.client.spelling import (
     spell,
     spell_tag,
 )
+from cacheservice.util.patterns import template_warning
+
+_log = logging.getLogger(__name__)
 
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 _BY_POSITION: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -96,6 +100,8 @@ class CallKeys:
         self._fields = {name for template in templates for name in _field_names(template)}
         for template in templates:
             self._check_parameters(repr(template), map(_parameter_of, _field_names(template)))
+            if warning := template_warning(template, "name a parameter in braces"):
+                _log.warning("%s: %s", self._name, warning)
         self._check_parameters("ignore", sorted(set(ignored) - enclosed_names(function)))
         self._key: _Template | Callable[..., str]
         if isinstance(key, str):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import reprlib
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
@@ -31,6 +32,9 @@ from cacheservice.client.sql.source import METADATA, Connect, Reading, Report
 from cacheservice.client.values.arguments import checked_text
 from cacheservice.errors import InvalidArgument
 from cacheservice.keys import unescape
+from cacheservice.util.patterns import prefix_warning
+
+_log = logging.getLogger(__name__)
 
 Kind = Literal["value", "hash", "list", "set", "sorted_set", "entries"]
 OnMisfit = Literal["error", "null"]
@@ -107,6 +111,8 @@ class Table:
 
     def __post_init__(self) -> None:
         checked_text("prefix", self.prefix)
+        if self.partition == Partition() and (warning := prefix_warning(self.prefix)):
+            _log.warning("the table of %s", warning)
         for name, value, choices in (
             ("kind", self.kind, get_args(Kind)),
             ("format", self._format, get_args(Format)),

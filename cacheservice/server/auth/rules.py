@@ -30,6 +30,8 @@ from cacheservice.server.auth.principals import Principal
 from cacheservice.server.codecs.watch import MAX_PREFIXES
 from cacheservice.server.config import Size
 from cacheservice.util.files import WatchedFile
+from cacheservice.util.patterns import prefix_warning
+from cacheservice.util.text_files import decode_text
 
 _log = logging.getLogger(__name__)
 
@@ -155,6 +157,12 @@ class Rules:
         """The applications that have the rights of `cacheservice follow`."""
         self.names = [name for name, _ in contents.identities()]
         """The names of all operators, applications and regions."""
+        self.warnings = [
+            f"applications.{name}: {warning}"
+            for name, each in contents.applications.items()
+            for prefix in dict.fromkeys((*each.read, *each.write, *each.invalidate))
+            if (warning := prefix_warning(prefix))
+        ]
         self._by_token: dict[str, Principal] = {}
         self._everybody: Principal | None = None
         self._anonymous: Principal | None = None
@@ -273,9 +281,12 @@ class AccessFile(WatchedFile[Rules]):
 
 def _rules_in(file: BinaryIO) -> Rules:
     try:
-        return Rules(file.read().decode())
+        rules = Rules(decode_text(file.read()))
     except ValueError as error:
         raise ValueError(f"access_file: {file.name}: {error}") from None
+    for warning in rules.warnings:
+        _log.warning("access_file: %s: %s", file.name, warning)
+    return rules
 
 
 def _problem(detail: Any) -> str:

@@ -74,6 +74,8 @@ class Template:
     """The text before, between and after the fields."""
     fields: tuple[Field, ...]
     is_tag: bool
+    text: str = ""
+    """As the mapping has it."""
 
     @property
     def max_bytes(self) -> int:
@@ -216,4 +218,4 @@ def _template(text: str, *, is_tag: bool) -> Template:
         literals.append("")
     if not is_tag and not literals[0].strip("{"):
         raise ValueError(f"{text!r} must begin with fixed text, the prefix that is invalidated after a gap")
-    return Template(tuple(literals), tuple(fields), is_tag)
+    return Template(tuple(literals), tuple(fields), is_tag, text)

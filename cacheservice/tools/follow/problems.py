@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from cacheservice.tools.follow.mapping import Field, Table
+from cacheservice.util.patterns import prefix_warning, template_warning
 
 _TYPES: Final = {
     "": {"int2", "int4", "int8", "text", "varchar", "bpchar", "uuid", "date", "enum"},
@@ -58,6 +59,15 @@ def collation_problems(table: Table, field: Field, ignored: Sequence[str]) -> It
             f"only the stored spelling is invalidated; if callers vary it, cache no other spelling{advice}",
             is_note=True,
         )
+
+
+def pattern_problems(tables: Sequence[Table]) -> Iterator[Problem]:
+    """Finds wildcards and foreign placeholders, with which a row would invalidate nothing."""
+    instead = "name a column in braces, or give these entries a tag, and list that under tags"
+    for table in tables:
+        warnings = [template_warning(each.text, instead) for each in table.templates]
+        warnings += map(prefix_warning, table.tagged_prefixes)
+        yield from (Problem(f"{table}: {warning}") for warning in warnings if warning)
 
 
 def brace_problems(table: Table, columns: list[str]) -> Iterator[Problem]:

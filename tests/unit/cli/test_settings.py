@@ -50,7 +50,7 @@ def test_durations_are_parsed_and_formatted(text: str, seconds: float) -> None:
     [
         (b"max_memory = 4GiB\n", 'column 15); did you mean max_memory = "4GiB"?'),
         (b"maxmemory 4gb", 'did you mean max_memory = "4gb"?'),
-        (b"\xff", "must be UTF-8"),
+        (b"\xff", "is not UTF-8 text"),
         (b'max-memory = "1Gi"', "max-memory is not a setting; did you mean max_memory?"),
         (b"port = 1", "did you mean listen?"),
         (b'max_memory = "1,5GiB"', "max_memory must be a size such as 512MiB or 2Gi, got '1,5GiB'"),
