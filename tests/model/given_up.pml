@@ -1,6 +1,6 @@
 /* One default key whose owners are given up: node/returning/given_up.py. Properties: the primary has no replaced
  * or expired value, and an entry that nobody has written is back once its owners have returned, unless the list
- * was dropped or their files are unusable.
+ * was dropped, or folded and the primary is no witness, or their files are unusable.
  *
  * Nodes 0 and 1 own the key, and the others follow on the ring. Its holders are the first two that are up. A write
  * reaches them at once; replication.pml has the writes in flight. A deletion leaves no tombstone. Sets are bit masks.
@@ -28,6 +28,8 @@ byte missed;           /* The nodes that have the key among their MissedKeys. */
 byte expected;         /* GivenUp.processes */
 bool is_recorded;      /* Whether GivenUp.written has the key. */
 byte listed;           /* The nodes that have it among their GivenUpWrites. */
+bool is_folded;        /* Whether it has a wildcard for the key's namespace instead. */
+byte witnesses;        /* The nodes that have been holders in each term since the list began. */
 byte offer[2];         /* On its way to the primary. */
 
 byte latest = 1, writes = 1;
@@ -42,6 +44,12 @@ bool has_crashed, may_be_lost;
 #define EXPECTS(n) HAS(expected, n)
 #endif
 
+#ifdef NO_WITNESS
+#define IS_UNLISTED (!is_recorded)
+#else
+#define IS_UNLISTED (!is_recorded && (!is_folded || HAS(witnesses, primary)))
+#endif
+
 /* Replicator._start and Replica.apply_replicated */
 inline replicate() {
     entry[primary] = value; entry[replica] = value; value = 0;
@@ -54,7 +62,7 @@ inline replicate() {
 #endif
 }
 
-inline drop_list() { expected = 0; listed = 0; is_recorded = false; may_be_lost = true }
+inline drop_list() { expected = 0; listed = 0; is_recorded = false; is_folded = false; may_be_lost = true }
 
 /* A term without the nodes in `lost`. Each participant reports its list with its promise. */
 inline next_term(lost) {
@@ -63,15 +71,16 @@ inline next_term(lost) {
 #endif
     up = up & ~(lost); listed = listed & up; missed = missed & up;
 #ifndef NO_REPORTS
-    is_recorded = is_recorded || listed;
+    is_recorded = is_recorded || listed && !is_folded;
 #endif
     primary = FIRST(up); replica = FIRST(up & ~BIT(primary));
+    witnesses = (expected -> witnesses & HOLDERS : HOLDERS);
     /* Departures._with_awaited */
     if
     :: is_delayed && !HAS(up, 1) ->
-        is_delayed = false; state[0] = away; expected = expected | 1;
+        is_delayed = false; state[0] = away; expected = expected | 1; witnesses = 0;
 #ifndef NO_MISSED_KEYS
-        is_recorded = is_recorded || missed;
+        is_recorded = is_recorded || missed && !is_folded;
 #endif
         missed = 0
     :: else
@@ -152,15 +161,15 @@ active proctype cluster() {
         :: state[n] == returned ->
             if
 #ifdef NO_OWN_LIST
-            :: offer[n] && EXPECTS(n) && !entry[primary] && !is_recorded -> value = offer[n]; replicate()
+            :: offer[n] && EXPECTS(n) && !entry[primary] && IS_UNLISTED -> value = offer[n]; replicate()
 #else
-            :: offer[n] && EXPECTS(n) && !entry[primary] && !is_recorded && !HAS(listed, primary) ->
+            :: offer[n] && EXPECTS(n) && !entry[primary] && IS_UNLISTED && !HAS(listed, primary) ->
                 value = offer[n]; replicate()
 #endif
-            :: else
+            :: else -> may_be_lost = may_be_lost || is_folded && !HAS(witnesses, primary)
             fi;
             offer[n] = 0; entry[n] = 0; state[n] = done; expected = expected & ~BIT(n);
-            if :: !expected -> listed = 0; is_recorded = false :: else fi
+            if :: !expected -> listed = 0; is_recorded = false; is_folded = false :: else fi
         :: skip
         fi;
         n = 0
@@ -174,6 +183,8 @@ active proctype cluster() {
         if :: value = BIT(primary) :: !is_delayed -> value = HOLDERS fi;
         next_term(value); value = 0
     }
+    /* Too many other keys are written. A node's own list stays exact here, as its Witness keeps it. */
+    :: atomic { expected -> is_folded = true; is_recorded = false }
     /* The time is up, an invalidation is forgotten, or an operator says so. */
     :: atomic { expected -> drop_list() }
     :: assert(state[0] != done || state[1] == away || state[1] == returned || latest > 1 || entry[primary] || may_be_lost)

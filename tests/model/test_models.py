@@ -81,6 +81,7 @@ def test_no_reachable_state_has_an_anomaly(tmp_path: Path, model: str, bounds: s
         ("given_up", "NO_COMPLETENESS"),
         ("given_up", "NO_MISSED_KEYS"),
         ("given_up", "NO_SENDER"),
+        ("given_up", "NO_WITNESS"),
         ("given_up", "NO_INTENTS"),
         ("given_up", "NO_CLOSED_LOG"),
         ("given_up", "NO_CLOCK"),

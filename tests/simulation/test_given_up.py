@@ -10,7 +10,8 @@ import pytest
 
 from cacheservice.node.cluster.availability import Cause
 from cacheservice.node.cluster.transport import OfferKind
-from cacheservice.node.operations import Set
+from cacheservice.node.operations import Delete, Set
+from cacheservice.node.returning.fingerprints import MAX_FINGERPRINTS
 from cacheservice.node.returning.given_up_writes import LISTING_MS
 from cacheservice.node.shard import merging
 from cacheservice.server.diagnostics.outages import assess
@@ -106,6 +107,92 @@ def test_an_invalidation_early_in_a_long_delay_holds_after_a_loss() -> None:
         assert not await site.lost([key for key in ITEMS if key.startswith("item:1")])
 
     on_site(story, 4)
+
+
+async def leave_with_only_copies(site: Site) -> list[str]:
+    """Has the drain of n3 time out, and returns the keys whose entries its replicas had evicted."""
+    n3 = site.node("n3")
+    n3.anti_entropy._is_paused = n3.handoff._is_paused = lambda: True
+    theirs = list(filter(n3.ownership.is_primary, ITEMS))
+    for key in theirs:
+        site.node(n3.ownership.holders(key).replicas[0]).shard.discard(key)
+    await stop(site, ["n3"], seconds=1)
+    await site.until(lambda: "n3" in site.configuration.given_up_away)
+    return theirs
+
+
+async def overflow(site: Site, count: int = 1_000) -> None:
+    """Deletes some items, then so many other keys that each node folds its list, and then more items."""
+    for host in site.world.nodes.values():
+        if count < MAX_FINGERPRINTS:
+            host.node.budgets.by_resource["writes without a last holder"].limit = 4_000
+    await site.write(ITEMS[::7], deletes=True)
+    for first in range(0, count, 1_000):
+        deletions = [Delete(f"item:new:{first + number}") for number in range(1_000)]
+        await site.host.node.forwarder.execute(deletions, timeout_ms=10_000)
+    await site.write(ITEMS[1::7], deletes=True)
+    for host in site.world.nodes.values():
+        for key in ITEMS:
+            host.node.shard.tombstones.forget(key)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "zones", "count"),
+    [(3, 1, 1_000), (6, 2, 2_000), pytest.param(3, 1, 120_000, marks=pytest.mark.simulation)],
+)
+@pytest.mark.parametrize("away", [0, 30], ids=["during the handoff", "after it"])
+def test_one_unfinished_drain_loses_nothing_however_many_keys_are_written(
+    nodes: int, zones: int, count: int, away: float
+) -> None:
+    async def story(site: Site) -> None:
+        await leave_with_only_copies(site)
+        await overflow(site, count)
+        await asyncio.sleep(away)
+        await start(site, ["n3"])
+        await site.settle()
+        assert not await site.lost(ITEMS)
+
+    on_site(story, nodes, zones=zones)
+
+
+@pytest.mark.parametrize("event", ["crash", "drain", "join"])
+def test_a_primary_that_has_not_seen_the_folded_writes_takes_no_entry(event: str) -> None:
+    async def story(site: Site) -> None:
+        await leave_with_only_copies(site)
+        await overflow(site)
+        await site.until(lambda: not site.configuration.is_moving)
+        for node_id in ("n1", "n2", "n4"):
+            if event == "crash":
+                site.crash(node_id)
+            elif event == "drain":
+                site.world.restart_ms = 0
+                await site.stop(node_id)
+            else:
+                site.world.start(f"{node_id}0")
+            await asyncio.sleep(30)
+        assert site.configuration.given_up_away == ["n3"]
+        await start(site, ["n3"])
+        await site.until(lambda: not site.configuration.given_up)
+        assert await site.lost(ITEMS)  # It fails for an old value.
+
+    on_site(story, 5)
+
+
+@pytest.mark.parametrize("is_before", [False, True])
+def test_a_scan_on_one_node_counts_although_its_namespace_is_folded(is_before: bool) -> None:
+    async def story(site: Site) -> None:
+        theirs = await leave_with_only_copies(site)
+        if is_before:
+            site.node("n1").replicator.given_up.scanned("item:")
+        await overflow(site)
+        if not is_before:
+            site.node("n1").replicator.given_up.scanned("item:")
+        site.allowed |= {key: {None} for key in theirs}
+        await start(site, ["n3"])
+        await site.settle()
+        assert not await site.lost(ITEMS)
+
+    on_site(story)
 
 
 def test_only_a_node_that_the_record_names_gives_entries_back() -> None:

@@ -256,6 +256,7 @@ def test_a_busy_namespace_costs_only_its_own_entries() -> None:
         async with n2_given_up(site):
             for node_id in running(site):
                 site.node(node_id).budgets.by_resource["writes without a last holder"].limit = 40_000
+                site.node(node_id).budgets.by_resource["folded writes"].limit = 0
             await site.write([f"item:new:{number}" for number in range(1_000)])
         await check(site, may_miss=ITEMS)
         assert await site.lost(ITEMS)

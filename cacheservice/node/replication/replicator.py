@@ -121,7 +121,7 @@ class Replicator:
         """Keys on which the owners may disagree: one was excluded, or a write was not acknowledged."""
         self.missed = MissedKeys(node_id, scheduler, budgets, shard.completions, ownership)
         self.forked = ForkedWrites(shard, namespaces, budgets, clock, ownership)
-        self.given_up = GivenUpWrites(shard, budgets, clock, ownership)
+        self.given_up = GivenUpWrites(node_id, shard, budgets, clock, ownership)
         self.survivors = Survivors(node_id, shard, namespaces, budgets, ownership)
         self.in_flight = InFlight()
         self.window = window

@@ -23,6 +23,9 @@ The rules:
    (`Recovery.may_resume`, or a final snapshot). A primary takes them only while the record names that node.
 5. Until a handoff has given the keys new owners, the `Successors` serve them. Otherwise another
    change of the ring could replace all holders of a key, and lose what was written or offered before.
+6. A list that grows too large folds whole namespaces (fingerprints.py). A primary then takes only the entries
+   that it has held in every term since, and of which it has seen no write (witness.py). That is so for all
+   keys after a single unfinished drain.
 """
 
 from __future__ import annotations
@@ -148,7 +151,7 @@ def _adding(found: GivenUp, theirs: Placement, processes: Mapping[str, int]) -> 
 def _united(written: bytes, reported: Iterable[bytes], limit: int = fingerprints.MAX_FINGERPRINTS) -> bytes:
     if not (added := [fingerprints.unpacked(each) for each in reported if each]):
         return written
-    merged = fingerprints.unpacked(written).union(*added)
+    merged = fingerprints.united([fingerprints.unpacked(written), *added])
     return fingerprints.packed(fingerprints.bounded(merged, limit))
 
 

@@ -8,6 +8,7 @@ Invalidations need no list as long as their range tombstones are remembered.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from cacheservice.clock import LOGICAL_BITS, Clock
@@ -16,7 +17,8 @@ from cacheservice.node.cluster.configuration import GivenUp
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets
 from cacheservice.node.returning import fingerprints
-from cacheservice.node.returning.fingerprints import MAX_FINGERPRINTS, fingerprint_of, wildcard_of
+from cacheservice.node.returning.fingerprints import MAX_FINGERPRINTS, fingerprint_of, mark_of, wildcard_of
+from cacheservice.node.returning.witness import Witness
 from cacheservice.node.shard.shard import Shard
 
 LISTING_MS: Final = 600_000
@@ -37,13 +39,16 @@ def first_list(keys: Iterable[str], scanned: Sequence[str]) -> bytes | None:
 class GivenUpWrites:
     """This node's part of `GivenUp.written`."""
 
-    def __init__(self, shard: Shard, budgets: Budgets, clock: Clock, ownership: Ownership) -> None:
+    def __init__(
+        self, node_id: str, shard: Shard, budgets: Budgets, clock: Clock, ownership: Ownership
+    ) -> None:
         self.is_listing = False
         self._version = 0
         """The `GivenUp.version` to which the list belongs; 0 if there is none."""
         self._written: set[int] = set()
         self._packed: bytes | None = b""
         self._budget = budgets.add_held("writes without a last holder", MAX_FINGERPRINTS * LISTED_BYTES)
+        self._witness = Witness(node_id, budgets, ownership)
         self._shard = shard
         self._clock = clock
         self._ownership = ownership
@@ -51,6 +56,8 @@ class GivenUpWrites:
     def term_began(self) -> None:
         if self._ownership.joined:
             self._continue(self._ownership.configuration.given_up)
+            if self.is_listing:
+                self._witness.term_began()
 
     def restore(self, saved: bytes | None) -> None:
         """Continues the list of the last process, which has stopped in order."""
@@ -74,6 +81,7 @@ class GivenUpWrites:
         """Ends the list, because keys have changed that it does not have. The next term drops it."""
         self.is_listing = False
         self._replace(set())
+        self._witness.end()
 
     def discarded(self) -> int:
         """Returns `Progress.discarded_list`."""
@@ -102,13 +110,21 @@ class GivenUpWrites:
         given_up = self._ownership.configuration.given_up
         for change in changes:
             key = change.key
-            if given_up is not None and wildcard_of(key) not in self._written and given_up.holders_of(key):
+            if given_up is None or not given_up.holders_of(key):
+                continue
+            wildcard = wildcard_of(key)
+            if wildcard not in self._written:
                 self._add(fingerprint_of(key))
+            elif mark_of(wildcard) in self._written:
+                self._witness.add([fingerprint_of(key)])
 
     def scanned(self, prefix: str) -> None:
         """Lists the namespace of a scan. One that may cover several ends the list."""
         if self.is_listing and ":" in prefix:
-            self._add(wildcard_of(prefix))
+            self._add(wildcard := wildcard_of(prefix))
+            if mark_of(wildcard) in self._written:
+                self._written.remove(mark_of(wildcard))
+                self._replace(self._written)
         elif self.is_listing:
             self.discard()
 
@@ -119,7 +135,9 @@ class GivenUpWrites:
             if self._budget.room(UNRESTRICTED) >= LISTED_BYTES:
                 self._budget.charge(UNRESTRICTED, LISTED_BYTES)
             else:
-                self._replace(fingerprints.bounded(self._written, len(self._written) * 3 // 4))
+                before = self._written
+                self._replace(fingerprints.bounded(before, len(before) * 3 // 4))
+                self._witness.add(before - self._written)
 
     def _replace(self, written: set[int]) -> None:
         self._written, self._packed = written, None
@@ -137,7 +155,10 @@ class GivenUpWrites:
         if node_id not in given_up.processes or node_id not in given_up.holders_of(key):
             return False
         written = given_up.written_for(node_id)
-        for each in (wildcard_of(key), fingerprint_of(key)):
-            if each in self._written or fingerprints.has(written, each):
+        wildcard, fingerprint = wildcard_of(key), fingerprint_of(key)
+        for has in (self._written.__contains__, partial(fingerprints.has, written)):
+            if has(fingerprint):
+                return False
+            if has(wildcard) and not (has(mark_of(wildcard)) and self._witness.rules_out(key, fingerprint)):
                 return False
         return True

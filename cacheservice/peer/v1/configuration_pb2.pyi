@@ -455,6 +455,7 @@ class GivenUp(_message.Message):
     written: _builtins.bytes
     """Those of the keys that were written in earlier terms, as ascending big-endian numbers of 64 bits. Each has the low
     12 bits of the namespace's XXH3, and then the low 48 bits of the key's, or zeros for all keys of the namespace.
+    Beside such zeros, the next higher number says that they stand only for too many written keys, and for no scan.
     """
     later: _builtins.bytes
     """If there are any: the list for the other nodes, which is `written` without that beginning."""
