@@ -3,6 +3,8 @@
 Django passes only the exceptions of views and templates to `process_exception`. Those of a middleware become
 a response with status 500 before the next middleware sees them, so they are recognized by Django's signal.
 Django also logs every status from 500 on as an error, which a filter prevents.
+
+The logger `django.request` gets a warning instead of an error, so Django sends no mail to ADMINS.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The event loop's own TLS performs each step of a handshake as soon as its data arrives. When a thousand
 clients reconnect, that stops a node for seconds. Here, the acceptor decides when each step runs.
 A message also costs less here, and an idle connection has no buffers.
+
+Nodes that ask for certificates resume no TLS 1.3 sessions. A TLS 1.2 session lasts for two hours, and is
+refused once the caller's certificate has expired.
 """
 
 from __future__ import annotations

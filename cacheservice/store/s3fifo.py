@@ -1,4 +1,9 @@
-"""S3-FIFO (Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023)."""
+"""S3-FIFO (Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023).
+
+It falls behind LRU where new keys are the popular ones, which the adaptive variant mends. No policy considers
+an entry's size or load time: that gains a few points, at the price of slower reads and larger entries.
+Expensive values get a namespace with a share instead.
+"""
 
 from __future__ import annotations
 

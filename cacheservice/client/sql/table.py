@@ -160,7 +160,10 @@ class Table:
         return pa.RecordBatchReader.from_batches(schema, self._batches(schema, reading))
 
     def partitions(self, count: int) -> list[Table]:
-        """Splits the table by the keys' hashes into `count` tables of the same schema."""
+        """Splits the table by the keys' hashes into `count` tables of the same schema.
+
+        A process that reads one needs the TLS and token files at the same paths.
+        """
         if self.partition != Partition():
             raise ValueError("a partition cannot be split again")
         parts = Partition.split(count)

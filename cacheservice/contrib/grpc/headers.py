@@ -2,6 +2,9 @@
 
 grpcio has two copies of a call's metadata. An interceptor changes one by passing on other call details, and
 the other by wrapping the context. A handler's response may depend on either, so a key covers both.
+
+A call's headers can be sent only once, so an interceptor that sends its own after the handler must come after
+ours.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""DEL and EXISTS of any number of keys, which are executed in slices while they arrive."""
+"""DEL and EXISTS of any number of keys, which are executed in slices while they arrive.
+
+After a failover, a DEL of more than 1,000 keys may report fewer than it has deleted.
+"""
 
 from __future__ import annotations
 

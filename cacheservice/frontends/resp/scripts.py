@@ -1,4 +1,8 @@
-"""The script commands. EVALSHA becomes EVAL here, so that the primary always gets the source."""
+"""The script commands. EVALSHA becomes EVAL here, so that the primary always gets the source.
+
+In a script, KEYS and SCAN search all keys of the node unless the database has a share, within the script's
+time limit. They leave out the keys that the caller may not read, and their cursor holds only in scripts.
+"""
 
 from __future__ import annotations
 

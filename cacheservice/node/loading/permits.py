@@ -7,6 +7,9 @@ within its fair share. Any other returns when its load ends, and goes to the wai
 
 Reports and loans state totals and are numbered, so they may be lost, repeated or reordered. Both count only
 within one term. node/loading/lending.py sends them. Times are in seconds.
+
+Without a limit, a database whose queue outgrows the callers' deadline fills little of the cache, so its load
+never falls: a metastable failure (Bronson et al., HotOS 2021).
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ last moment at which it could have missed one. All times are readings of `Clock.
 An unchanged key may be taken for a changed one: about 1 % of the keys with 20,000 deletions per node and
 window, and most keys with ten times as many. The metric `cacheservice_load_provisional_total` counts the
 values that are kept only until their window ends. All regions need the same setting.
+
+A plain `set` does not tell when its load began, so a service that fills the cache with it must add its
+longest load time to `settle_seconds`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 An entry that leaves the store compressed carries its dictionary (CompressedEntry), so any node can read it.
 Nodes need not agree on dictionaries, but they converge: each adopts one that outranks its own, and can then
 store replicated values without recompressing them.
+
+A dictionary outlives the values from which it was trained. To be rid of one, turn compression off until all
+nodes have restarted and replaced their snapshots.
 """
 
 from __future__ import annotations

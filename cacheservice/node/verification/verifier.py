@@ -3,6 +3,10 @@
 Only callers have a loader, and it may not outlive their call. So both loads run under leases that come with
 hits: the first with a sampled one, and the second with the key's first hit after the grace period. The
 method is that of Meta's Polaris (Pan and Lu, "Cache made consistent", 2022).
+
+Staleness is underestimated if entries live little longer than the grace period, if stale rows change again
+within it, or if processes encode one value in different ways. A loader's error, or a result that `cache_if`
+rejects, gets no verdict.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A follower's metrics, and the HTTP server for them and its probes."""
+"""A follower's metrics, and the HTTP server for them and its probes.
+
+A lag of up to a second is normal. It grows during a gradual flush, and is infinite until the first has ended.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The nodes' counters cannot tell that, since a full cache evicts all the time. So the keys are read again, and
 the primary of each missing one is asked why it has gone.
+
+A key that was evicted and then written again goes unnoticed.
 """
 
 from __future__ import annotations

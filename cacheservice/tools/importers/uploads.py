@@ -1,4 +1,7 @@
-"""Stores a collection of any size in pieces; see `Upload` in driver.proto."""
+"""Stores a collection of any size in pieces; see `Upload` in driver.proto.
+
+A collection appears only when it is complete, so one that replaces another needs room for both meanwhile.
+"""
 
 from __future__ import annotations
 

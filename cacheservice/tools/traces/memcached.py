@@ -1,4 +1,7 @@
-"""Parses the output of memcached's `watch fetchers mutations` (its doc/protocol.txt, "Watchers")."""
+"""Parses the output of memcached's `watch fetchers mutations` (its doc/protocol.txt, "Watchers").
+
+memcached logs deletions as reads, unless `deletions` are watched too (1.6.20 or later).
+"""
 
 from __future__ import annotations
 

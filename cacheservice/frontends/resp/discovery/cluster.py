@@ -1,4 +1,7 @@
-"""The CLUSTER commands. They describe one shard with all slots, so that clients see each key once."""
+"""The CLUSTER commands. They describe one shard with all slots, so that clients see each key once.
+
+PUBSUB NUMSUB already counts the whole cluster, so GLIDE, which adds the nodes' answers, reports a multiple.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,9 @@ def slots(connection: Connection, _: list[bytes]) -> Reply:
     return [[0, SLOTS - 1, *([each.host, each.port, each.id, Map([])] for each in _describe(connection))]]
 
 
-@command("cluster|shards", 2, 'Needs `redis_cluster_clients = "all"`. Clients fall back to `SLOTS` or `NODES`.')
+@command(
+    "cluster|shards", 2, 'Needs `redis_cluster_clients = "all"`. Clients fall back to `SLOTS` or `NODES`.'
+)
 def shards(connection: Connection, _: list[bytes]) -> Reply:
     port = "port" if connection.port.settings.tls_cert is None else "tls-port"
     nodes = [

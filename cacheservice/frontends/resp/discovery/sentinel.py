@@ -3,6 +3,8 @@
 When a node drains or fails, subscribers get +sdown and +switch-master for the name that their connection last
 asked for, or else for each of redis_master_names. They also get failover-end, which Lettuce accepts for any
 name. These channels are not topics: they need no right, and a PUBLISH does not reach them.
+
+StackExchange.Redis cannot use a node as a Sentinel, so its `serviceName` must be removed.
 """
 
 from __future__ import annotations
