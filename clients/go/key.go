@@ -14,28 +14,53 @@ import (
 	"cacheservice/internal/spelling"
 )
 
-// Key fills a template such as "product:{id}:{locale}" with one value for each placeholder, in their order. It returns
-// the key that Python's cached, the follower and the gRPC interceptors use for the same template and values.
-// Separators within values are escaped, and a long key is shortened with a hash. {{ and }} stand for braces.
+// A KeyTemplate, such as "product:{id}:{locale}", spells the keys that Python's cached, the follower and the gRPC
+// interceptors use for the same template and values. Separators within values are escaped, and a long key is shortened
+// with a hash. {{ and }} stand for braces.
 //
-// A key that several templates of the process can spell belongs to the one with the most literal text. With
-// "user:{name}" and "user:{name}:email", the name "ada:email" spells the key of Ada's address. [Cache.GetOrLoad] then
-// runs its loader without the cache, if you pass it this function's result and not a copy. Other calls, such as Delete,
-// use the key as it is. A template counts from the first call that has it.
+// Two templates may spell the same key: with "user:{name}" and "user:{name}:email", the name "ada:email" spells that of
+// Ada's address. Once the one with less literal text has done so, [Cache.GetOrLoad] runs all loaders of that key in this
+// process without the cache, also if a separator and more text are added at one of its ends. Other calls, such as
+// Delete, use the key as it is. The process remembers the last 5,000 such keys.
+type KeyTemplate struct{ template spelling.Template }
+
+// MustKeyTemplate panics if the template is malformed. Assign its result to a variable of your package, so that the
+// process knows all its templates before the first request.
+func MustKeyTemplate(template string) *KeyTemplate {
+	t, err := parseTemplate(template)
+	if err != nil {
+		panic(err)
+	}
+	t.Register()
+	return &KeyTemplate{t}
+}
+
+// Key fills the template with one value for each placeholder, in their order.
 //
 // A value is a string, a number, a bool, a []byte or nil, a named type of these such as an enum, or a pointer to one.
 // Any other, such as a time.Time, a time.Duration or a UUID, fails with [ErrInvalidArgument]: pass its text instead.
+func (k *KeyTemplate) Key(values ...any) (string, error) {
+	texts, err := spell(k.template, values, spelling.InKey)
+	if err != nil {
+		return "", err
+	}
+	whole := k.template.Key(texts)
+	key := spelling.Bounded(whole)
+	if k.template.IsTaken(whole) {
+		spelling.Contest(key)
+	}
+	return key, nil
+}
+
+// Key is like [KeyTemplate.Key], but the process knows the template only from this call on. For loads, prefer
+// [MustKeyTemplate].
 func Key(template string, values ...any) (string, error) {
-	t, texts, err := spell(template, values, spelling.InKey)
+	t, err := parseTemplate(template)
 	if err != nil {
 		return "", err
 	}
 	t.Register()
-	key := t.Key(texts)
-	if t.IsTaken(key) {
-		return spelling.Flag(spelling.Bounded(key)), nil
-	}
-	return spelling.Bounded(key), nil
+	return (&KeyTemplate{t}).Key(values...)
 }
 
 // unshared ends a load without a value for others, and carries its result to its own caller. As an answer, it is
@@ -52,14 +77,14 @@ func (u *unshared[T]) GRPCStatus() *status.Status {
 }
 
 // loadUnshared loads under a key that nobody else has. It begins like the given one, and so needs the same permit.
-func (c Cache[T]) loadUnshared(ctx context.Context, key string, loader Loader[T], options []Option) (T, error) {
-	value, err := c.GetOrLoad(ctx, key+"#"+rand.Text(), func(ctx context.Context) (none T, _ error) {
+func (c Cache[T]) loadUnshared(ctx context.Context, key string, loader Loader[T], o *options) (T, error) {
+	value, err := c.getOrLoad(ctx, key+"#"+rand.Text(), func(ctx context.Context) (none T, _ error) {
 		value, err := loader(ctx)
 		if err == nil || errors.Is(err, ErrNotFound) {
 			err = &unshared[T]{value, err}
 		}
 		return none, err
-	}, options...)
+	}, o)
 	if own, ok := err.(*unshared[T]); ok {
 		return own.value, own.err
 	}
@@ -68,31 +93,41 @@ func (c Cache[T]) loadUnshared(ctx context.Context, key string, loader Loader[T]
 
 // Tag is like [Key] for a tag, in which values are neither quoted nor escaped. One of over 128 bytes is shortened.
 func Tag(template string, values ...any) (string, error) {
-	t, texts, err := spell(template, values, spelling.InTag)
+	t, err := parseTemplate(template)
+	if err != nil {
+		return "", err
+	}
+	texts, err := spell(t, values, spelling.InTag)
 	if err != nil {
 		return "", err
 	}
 	return t.Tag(texts), nil
 }
 
-func spell(template string, values []any, textOf func(any) (string, error)) (spelling.Template, []string, error) {
-	refuse := func(reason any) (spelling.Template, []string, error) {
-		return spelling.Template{}, nil, kind(codes.InvalidArgument, "INVALID_ARGUMENT", fmt.Sprint(reason))
-	}
+func parseTemplate(template string) (spelling.Template, error) {
 	t, err := spelling.Parse(template)
-	switch {
-	case err != nil:
-		return refuse(err)
-	case slices.ContainsFunc(t.Names, func(name string) bool { return strings.ContainsAny(name, ":!*") }):
-		return refuse(fmt.Sprintf("the placeholders of %q must be plain names, without a format or *", template))
-	case len(values) != len(t.Names):
-		return refuse(fmt.Sprintf("%q needs %d values, got %d", template, len(t.Names), len(values)))
+	if err != nil {
+		return t, unspellable("%v", err)
 	}
-	texts := make([]string, len(values))
+	if slices.ContainsFunc(t.Names, func(name string) bool { return strings.ContainsAny(name, ":!*") }) {
+		return t, unspellable("the placeholders of %q must be plain names, without a format or *", template)
+	}
+	return t, nil
+}
+
+func spell(t spelling.Template, values []any, textOf func(any) (string, error)) (texts []string, err error) {
+	if len(values) != len(t.Names) {
+		return nil, unspellable("%q needs %d values, got %d", t, len(t.Names), len(values))
+	}
+	texts = make([]string, len(values))
 	for i, value := range values {
 		if texts[i], err = textOf(value); err != nil {
-			return refuse(fmt.Sprintf("{%s} in %q: %v", t.Names[i], template, err))
+			return nil, unspellable("{%s} in %q: %v", t.Names[i], t, err)
 		}
 	}
-	return t, texts, nil
+	return texts, nil
+}
+
+func unspellable(format string, arguments ...any) error {
+	return kind(codes.InvalidArgument, "INVALID_ARGUMENT", fmt.Sprintf(format, arguments...))
 }

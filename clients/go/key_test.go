@@ -6,7 +6,6 @@ import (
 	"math/big"
 	"net"
 	"os"
-	"runtime"
 	"strconv"
 	"strings"
 	"testing"
@@ -53,18 +52,21 @@ func TestALoadLeavesAKeyToTheMoreSpecificTemplate(t *testing.T) {
 		f.is(json.Unmarshal(must(os.ReadFile("../conformance/vectors/keys.json")), &vectors), nil)
 		f.equal(len(vectors.Rivals) > 0, true)
 		for _, v := range vectors.Rivals {
-			must(Key(v.Other, make([]any, strings.Count(v.Other, "{"))...))
+			MustKeyTemplate(v.Other)
 			key := must(Key(v.Template, v.Values...))
 			f.equal(key, v.Key)
 			must(f.cache.Set(f.ctx, v.Key, "other"))
 			f.equal(must(f.cache.GetOrLoad(f.ctx, key, returning("own", nil))) == "own", v.IsTaken)
-			f.equal(must(f.cache.GetOrLoad(f.ctx, v.Key, f.never)), "other")
+			f.equal(must(f.cache.Get(f.ctx, v.Key)), "other")
+			for _, derived := range []string{v.Key, key + ":v2", "eu/" + key, key + "s"} {
+				must(f.cache.Set(f.ctx, derived, "other"))
+				f.equal(must(f.cache.GetOrLoad(f.ctx, derived, returning("own", nil))) == "own", v.IsTaken && derived != key+"s")
+			}
 			f.equal(must(f.client.Delete(f.ctx, key)), true)
 			f.equal(must(f.cache.GetOrLoad(f.ctx, key, returning("own", nil))), "own")
 			f.equal(must(f.client.Delete(f.ctx, key)), !v.IsTaken)
 		}
 		key := must(Key(vectors.Rivals[0].Template, vectors.Rivals[0].Values...))
-		runtime.GC()
 		f.is(errorOf(f.cache.GetOrLoad(f.ctx, key, returning("", ErrNotFound), AbsentTTL(time.Hour))), ErrNotFound)
 		f.is(errorOf(f.cache.GetOrLoad(f.ctx, key, returning("", os.ErrClosed))), os.ErrClosed)
 	})

@@ -87,7 +87,6 @@ type recentlyChanged struct{}
 func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], options ...Option) (value T, err error) {
 	ctx, span := startSpan(ctx, "get_or_load")
 	defer span.end(&err)
-	flights := c.client.cluster.loads
 	o, err := parseOptions(options)
 	switch err := cmp.Or(err, checkText("key", key, maxKeyBytes)); {
 	case err != nil:
@@ -96,9 +95,15 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 		return value, invalid("loader", "a function", "nil")
 	case len(o.conditions) > 0:
 		return value, invalid("conditions", "0 in GetOrLoad", len(o.conditions))
-	case spelling.IsFlagged(key):
-		return c.loadUnshared(ctx, key, loader, options)
-	case ctx.Value(loading{flights, key}) != nil:
+	case spelling.IsContested(key):
+		return c.loadUnshared(ctx, key, loader, o)
+	}
+	return c.getOrLoad(ctx, key, loader, o)
+}
+
+func (c Cache[T]) getOrLoad(ctx context.Context, key string, loader Loader[T], o *options) (value T, err error) {
+	flights := c.client.cluster.loads
+	if ctx.Value(loading{flights, key}) != nil {
 		return value, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
 	}
 	job := load{loads: flights, key: strings.Clone(key), options: o, loader: c.encoding(loader), values: c}

@@ -4,13 +4,10 @@ import (
 	"fmt"
 	"log/slog"
 	"regexp"
-	"runtime"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
-	"unsafe"
-	"weak"
 )
 
 // This file has the key templates of the process, and tells which of them has a key that several can spell.
@@ -129,23 +126,4 @@ func (t Template) pattern() *regexp.Regexp {
 		pattern += regexp.QuoteMeta(t.Layout[i+1])
 	}
 	return regexp.MustCompile(pattern + "$")
-}
-
-// flagged has a weak pointer to the bytes of each result of Flag that is still in use, by their address.
-var flagged sync.Map
-
-// Flag returns a copy of a key that is taken. Its text must stay as it is, so that it still deletes the entry, and is
-// also that of the other template's callers, who keep the cache. Only its address can therefore tell it apart.
-func Flag(key string) string {
-	data := append(make([]byte, 0, max(len(key), 16)), key...) // Smaller objects would share their block with others.
-	address, pointer := uintptr(unsafe.Pointer(unsafe.SliceData(data))), weak.Make(unsafe.SliceData(data))
-	flagged.Store(address, pointer)
-	runtime.AddCleanup(unsafe.SliceData(data), func(address uintptr) { flagged.CompareAndDelete(address, pointer) }, address)
-	return unsafe.String(unsafe.SliceData(data), len(data))
-}
-
-// IsFlagged reports whether this very string is a result of [Flag].
-func IsFlagged(key string) bool {
-	pointer, ok := flagged.Load(uintptr(unsafe.Pointer(unsafe.StringData(key))))
-	return ok && pointer.(weak.Pointer[byte]).Value() == unsafe.StringData(key)
 }

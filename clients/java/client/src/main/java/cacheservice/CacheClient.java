@@ -193,7 +193,7 @@ public final class CacheClient implements AutoCloseable {
 
   /** If you stop waiting, cancel this very future, so that a lease that arrives later is released. */
   public <T> CompletableFuture<Claim<T>> claimAsync(String key, EntryOptions<T> options) {
-    if (!KeyTemplate.isTaken(key)) return new Claiming<>(this, key, options).start();
+    if (!KeyTemplates.isContested(key)) return new Claiming<>(this, key, options).start();
     // Nobody shares this load, but it needs a permit of the same origin.
     return new Claiming<>(this, key + "#" + UUID.randomUUID(), options.unless(value -> true)).start();
   }

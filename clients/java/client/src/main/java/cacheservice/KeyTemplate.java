@@ -17,10 +17,10 @@ import java.util.regex.Pattern;
  *
  * <p>A value is null, text, a number, a boolean, a {@code byte[]}, a UUID, or an enum constant, whose name is written.
  *
- * <p>A key that several templates of the process can spell belongs to the one with the most literal text. With
- * {@code user:{name}} and {@code user:{name}:email}, the name {@code ada:email} spells the key of Ada's address. A load
- * then runs without the cache, if you pass it the result of {@link #key} and not a copy. Other calls, such as a deletion,
- * use the key as it is.
+ * <p>Two templates may spell the same key: with {@code user:{name}} and {@code user:{name}:email}, the name
+ * {@code ada:email} spells that of Ada's address. Once the one with less literal text has done so, all loads of that key in
+ * this process run without the cache, also if a separator and more text are added at one of its ends. Other calls, such as
+ * a deletion, use the key as it is. The process remembers the last 5,000 such keys.
  */
 public final class KeyTemplate {
   private static final Pattern PART = Pattern.compile("\\{\\{|}}|\\{([^{}]+)}|[^{}]+|(.)");
@@ -30,6 +30,7 @@ public final class KeyTemplate {
   private final List<String> names = new ArrayList<>(), literals = new ArrayList<>(), keyLiterals;
   private final TemplatePattern pattern;
   private final Set<Integer> escaped = new HashSet<>(Set.of((int) '%'));
+  private volatile boolean isRegistered;
 
   /** Text that is written without quotes, such as {@code None(product)}. No string is written like a word with parentheses. */
   public record Marked(String text) {}
@@ -43,6 +44,7 @@ public final class KeyTemplate {
   /** From now on, other templates leave this one's keys to it. */
   public KeyTemplate register() {
     KeyTemplates.register(pattern);
+    isRegistered = true;
     return this;
   }
 
@@ -81,12 +83,18 @@ public final class KeyTemplate {
   /** Returns a key of at most 1,024 bytes. */
   public String key(Object... values) {
     var whole = wholeKey(values);
-    var key = shortened(whole, 1_020, 959);
-    return KeyTemplates.isTaken(whole, pattern) ? KeyTemplates.flag(key) : key;
+    var key = bounded(whole);
+    if (isRegistered && KeyTemplates.isTaken(whole, pattern)) KeyTemplates.contest(key);
+    return key;
   }
 
-  /** Whether this very result of {@link #key} belongs to another template, so that its load must not use the cache. */
-  public static boolean isTaken(String key) { return KeyTemplates.isFlagged(key); }
+  /** Returns null for a key that belongs to another template. Unlike after {@link #key}, that one's loads keep the cache. */
+  public String ownKey(Object... values) {
+    var whole = wholeKey(values);
+    return KeyTemplates.isTaken(whole, pattern) ? null : bounded(whole);
+  }
+
+  private static String bounded(String key) { return shortened(key, 1_020, 959); }
 
   /** Returns the key before it is shortened. */
   public String wholeKey(Object... values) {

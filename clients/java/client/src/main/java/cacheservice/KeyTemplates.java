@@ -1,6 +1,6 @@
 package cacheservice;
 
-import com.google.common.collect.MapMaker;
+import com.google.common.cache.CacheBuilder;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
@@ -16,8 +16,8 @@ final class KeyTemplates {
   private static final Map<String, List<TemplatePattern>> BY_START = new ConcurrentHashMap<>();
   private static final Set<Integer> START_SIZES = new CopyOnWriteArraySet<>();
   private static final Set<TemplatePattern> REPORTED = ConcurrentHashMap.newKeySet();
-  /** It compares its keys by identity, and forgets those that are no longer in use. */
-  private static final Map<String, Boolean> FLAGGED = new MapMaker().weakKeys().makeMap();
+  private static final Map<String, Boolean> CONTESTED =
+      CacheBuilder.newBuilder().concurrencyLevel(1).maximumSize(5_000).<String, Boolean>build().asMap();
   private static volatile int bytes;
 
   private KeyTemplates() {}
@@ -51,15 +51,16 @@ final class KeyTemplates {
     return false;
   }
 
-  /**
-   * The text of a key that is taken must stay as it is, so that it still deletes the entry, and is also that of the other
-   * template's callers, who keep the cache. Only its identity can therefore tell it apart.
-   */
-  static String flag(String key) {
-    var copy = new String(key);
-    FLAGGED.put(copy, true);
-    return copy;
-  }
+  /** Remembers a key that is taken. Callers of both templates pass the same text, so both must load without the cache. */
+  static void contest(String key) { CONTESTED.put(key, true); }
 
-  static boolean isFlagged(String key) { return !REPORTED.isEmpty() && FLAGGED.containsKey(key); }
+  /** Whether the key is contested, or is such a key with a separator and more text before or after it. */
+  static boolean isContested(String key) {
+    if (REPORTED.isEmpty()) return false;
+    for (int i = 0; i < key.length(); i++) {
+      boolean isSeparator = key.charAt(i) < 0x80 && !Character.isLetterOrDigit(key.charAt(i));
+      if (isSeparator && (CONTESTED.containsKey(key.substring(0, i)) || CONTESTED.containsKey(key.substring(i + 1)))) return true;
+    }
+    return CONTESTED.containsKey(key);
+  }
 }

@@ -55,7 +55,11 @@ class VectorsTest {
         assertEquals(others, key);
         cache.set(others, "other", text);
         assertEquals(isTaken ? "own" : "other", cache.getOrLoad(key, text, () -> "own"), key);
-        assertEquals("other", cache.getOrLoad(others, text, () -> "again"));
+        assertEquals("other", cache.get(others, text.codec()));
+        for (var derived : new String[] {others, key + ":v2", "eu/" + key, key + "s"}) {
+          cache.set(derived, "other", text);
+          assertEquals(isTaken && !derived.equals(key + "s") ? "own" : "other", cache.getOrLoad(derived, text, () -> "own"), derived);
+        }
         assertTrue(cache.delete(key));
         assertEquals("own", cache.getOrLoad(key, text, () -> "own"));
         assertEquals(!isTaken, cache.delete(key), key);

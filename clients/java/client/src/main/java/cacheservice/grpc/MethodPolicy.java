@@ -105,8 +105,7 @@ final class MethodPolicy {
   /** Returns null if the call must bypass the cache. */
   String keyOf(Message request, Metadata headers) {
     if (!key.hasDigest) {
-      var spelled = key.template.key(key.inKey(request, ""));
-      return KeyTemplate.isTaken(spelled) || hasUnknownFields(request, "") ? null : spelled;
+      return hasUnknownFields(request, "") ? null : key.template.ownKey(key.inKey(request, ""));
     }
     var parts = ByteString.EMPTY;
     for (var name : vary) {
