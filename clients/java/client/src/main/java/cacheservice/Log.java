@@ -5,8 +5,8 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.logging.Logger;
 import java.util.regex.Pattern;
 
-/** Warnings that every call could cause. */
-final class Log {
+/** Warnings that every call could cause. Integrations with a log of their own can use its escaping. */
+public final class Log {
   static final Logger LOGGER = Logger.getLogger("cacheservice");
   private static final int SHOWN_CHARACTERS = 200;
   private static final Pattern UNPRINTABLE = Pattern.compile("[\\p{Cc}\\p{Cf}\\p{Cs}\\p{Zl}\\p{Zp}]");
@@ -21,13 +21,13 @@ final class Log {
   }
 
   /** Returns a key for a message. Keys contain users' input, which must not forge lines or steer a terminal. */
-  static String quoted(String key) {
+  public static String quoted(String key) {
     var shown = key.length() <= SHOWN_CHARACTERS ? key : key.substring(0, SHOWN_CHARACTERS) + "...";
     return '"' + printable(shown.replace("\\", "\\\\").replace("\"", "\\\"")) + '"';
   }
 
   /** The texts of loaders' and codecs' errors may repeat a key. */
-  private static String printable(String text) {
+  public static String printable(String text) {
     return UNPRINTABLE.matcher(text).replaceAll(found -> String.format("\\\\u%04x", found.group().codePointAt(0)));
   }
 }

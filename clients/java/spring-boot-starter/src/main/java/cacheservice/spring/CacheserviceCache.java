@@ -1,5 +1,8 @@
 package cacheservice.spring;
 
+import static cacheservice.Log.printable;
+import static cacheservice.Log.quoted;
+
 import cacheservice.CacheClient;
 import cacheservice.CacheServiceException;
 import cacheservice.EntryOptions;
@@ -209,7 +212,7 @@ final class CacheserviceCache implements Cache {
       if (!store(reservation, value, options)) evictions.delete(key);
       return;
     }
-    transaction.evicted(key);
+    transaction.evicted(key, prefix());
     Reservation vacated = reservation.vacate().join();
     if (vacated == Reservation.LOST) evictions.delete(key);
     else transaction.hold(key, vacated, null, () -> store(vacated, value, options));
@@ -230,7 +233,7 @@ final class CacheserviceCache implements Cache {
       Reservation reservation = client.reserveAsync(spelled).join();
       if (reservation.isVacant() && store(reservation, value, options)) return null;
     }
-    throw new IllegalStateException(spelled + " keeps changing");
+    throw new IllegalStateException(quoted(spelled) + " keeps changing");
   }
 
   @Override
@@ -245,7 +248,7 @@ final class CacheserviceCache implements Cache {
 
   boolean evict(String key, Transaction transaction) {
     removals.increment();
-    if (transaction != null) transaction.evicted(key);
+    if (transaction != null) transaction.evicted(key, prefix());
     return evictions.delete(key);
   }
 
@@ -271,6 +274,6 @@ final class CacheserviceCache implements Cache {
   void warn(String what, Throwable error) {
     if (System.nanoTime() - lastWarning.get() < WARNING_NANOS) return;
     lastWarning.set(System.nanoTime());
-    LOG.warn("the cache " + name + " " + what + ": " + error.getMessage());
+    LOG.warn(printable("the cache " + name + " " + what + ": " + error.getMessage()));
   }
 }

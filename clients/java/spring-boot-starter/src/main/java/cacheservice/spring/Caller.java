@@ -6,6 +6,7 @@ import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
+import java.util.function.BooleanSupplier;
 import java.util.function.UnaryOperator;
 import org.springframework.context.i18n.LocaleContext;
 import org.springframework.context.i18n.LocaleContextHolder;
@@ -41,6 +42,8 @@ final class Caller {
   private final LocaleContext locale;
   private final UnaryOperator<Runnable> propagation;
   private Runnable decorated = UNDECORATED;
+  /** Whether {@link #thread} has the variables that the decorators would carry over. */
+  private BooleanSupplier hasVariables = () -> true;
 
   /** Must be created in the caller's thread, where the decorators read its variables. */
   Caller(List<TaskDecorator> decorators) {
@@ -55,10 +58,19 @@ final class Caller {
 
   /**
    * Lets this thread, which subscribes to the caller's publisher, wait and run the method in the caller's place.
-   * A decorator prevents that: it may clear its variables afterwards, which the subscriber still needs.
+   * A decorator may clear its variables afterwards, so it is only applied where the subscriber lacks them: in a task of
+   * Reactor's schedulers, or if the key comes out differently.
    */
-  Caller forSubscriber() {
-    return Thread.currentThread() == thread || decorated != UNDECORATED ? this : new Caller(locale, propagation);
+  Caller forSubscriber(BooleanSupplier hasSameKey) {
+    if (Thread.currentThread() == thread) return this;
+    var subscriber = new Caller(locale, propagation);
+    subscriber.decorated = decorated;
+    subscriber.hasVariables = () -> decorated == UNDECORATED || !isScheduled() && hasSameKey.getAsBoolean();
+    return subscriber;
+  }
+
+  private static boolean isScheduled() {
+    return StackWalker.getInstance().walk(frames -> frames.anyMatch(frame -> frame.getClassName().startsWith("reactor.core.scheduler.")));
   }
 
   static boolean isEventLoop() {
@@ -75,7 +87,7 @@ final class Caller {
     // The task keeps the method's exception from the decorators, which may swallow it.
     var task = new FutureTask<>(method);
     // A decorator may clear its variables afterwards, which the caller still needs.
-    resume(Thread.currentThread() == thread ? task : () -> decorate(task));
+    resume(Thread.currentThread() == thread && hasVariables.getAsBoolean() ? task : () -> decorate(task));
     if (!task.isDone()) throw new IllegalStateException("a TaskDecorator has not run the cached method");
     try {
       return task.get();

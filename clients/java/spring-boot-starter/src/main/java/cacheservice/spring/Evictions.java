@@ -1,5 +1,7 @@
 package cacheservice.spring;
 
+import static cacheservice.Log.quoted;
+
 import cacheservice.CacheClient;
 import cacheservice.CacheServiceException;
 import cacheservice.CacheServiceException.InvalidArgument;
@@ -68,7 +70,7 @@ final class Evictions implements AutoCloseable {
     try {
       send(removal);
     } catch (CacheServiceException error) {
-      if (!enqueue(removal, failedPuts, error)) LOG.error("too many puts wait for the cache, so " + key + " stays until it expires");
+      if (!enqueue(removal, failedPuts, error)) LOG.error("too many puts wait for the cache, so " + quoted(key) + " stays until it expires");
     }
   }
 
@@ -126,7 +128,7 @@ final class Evictions implements AutoCloseable {
   }
 
   private static CacheServiceException unavailable(Removal removal, String reason, Throwable cause) {
-    return (CacheServiceException) new Unavailable(removal.text() + " is not evicted, and " + reason).initCause(cause);
+    return (CacheServiceException) new Unavailable(quoted(removal.text()) + " is not evicted, and " + reason).initCause(cause);
   }
 
   /** Whether only this thread keeps the process alive. Servers, listeners and schedulers have threads that do. */
@@ -150,7 +152,7 @@ final class Evictions implements AutoCloseable {
           send(removal);
         } catch (Unauthenticated | PermissionDenied | InvalidArgument error) {
           dropped.increment();
-          LOG.error(removal.text() + " stays in the cache until it expires", error);
+          LOG.error(quoted(removal.text()) + " stays in the cache until it expires", error);
         } catch (RuntimeException error) {
           queue.add(removal); // Even if another has taken its place, since its caller can no longer be told.
         }

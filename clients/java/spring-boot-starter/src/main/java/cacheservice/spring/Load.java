@@ -64,7 +64,7 @@ final class Load {
 
   private Object get(Callable<?> method, EntryOptions<Object> options) throws Exception {
     try {
-      return count(cache.client.getOrLoad(key, options, () -> admit(completedFuture(run(method))).join()));
+      return count(cache.client.getOrLoad(key, options, () -> admit(() -> completedFuture(run(method))).join()));
     } catch (CacheServiceException error) {
       if (!bypasses(error)) throw error;
       return run(method);
@@ -98,11 +98,16 @@ final class Load {
     return own;
   }
 
-  /** Ends the lease with a reservation if the value may contain uncommitted changes. Call it where the method has run. */
-  private CompletableFuture<Object> admit(CompletableFuture<Object> loading) {
-    if (transaction == null || loading.isCompletedExceptionally()) return loading;
+  /** Runs the method, and ends the lease without its value if that may contain old rows or uncommitted changes. */
+  private CompletableFuture<Object> admit(Callable<CompletableFuture<Object>> method) throws Exception {
+    boolean mayBeOld = OldReads.inThread();
+    CompletableFuture<Object> loading = method.call();
+    if (transaction == null && !mayBeOld || loading.isCompletedExceptionally()) return loading;
     Claim<?> claim = Claim.current().orElseThrow();
-    return transaction.writesSeenBy(loading).thenCompose(writes ->
+    if (transaction == null) {
+      return loading.thenCompose(value -> claim.skip("the loader's session had read rows before").thenApply(unused -> value));
+    }
+    return (mayBeOld ? completedFuture(Writes.SOME) : transaction.writesSeenBy(loading)).thenCompose(writes ->
         writes == Writes.NONE ? loading : loading.thenCompose(value -> hold(claim, value, writes).thenApply(unused -> value)));
   }
 
@@ -157,7 +162,7 @@ final class Load {
     }
 
     private CompletableFuture<Object> get(EntryOptions<Object> options) {
-      var loading = cache.client.getOrLoadAsync(key, options, () -> step(Context.current(), () -> admit(begin())));
+      var loading = cache.client.getOrLoadAsync(key, options, () -> step(Context.current(), () -> admit(this::begin)));
       result.whenComplete((value, error) -> loading.cancel(false));
       return loading
           .thenApply(Load.this::count)

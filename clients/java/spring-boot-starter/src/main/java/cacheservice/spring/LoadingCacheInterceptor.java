@@ -200,7 +200,8 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       }
       ReactiveAdapter adapter = ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared);
       if (adapter != null) {
-        return Publishers.load(cache, load, new Caller(decorators), adapter, () -> {
+        var caller = new Caller(decorators);
+        return Publishers.load(cache, load, () -> caller.forSubscriber(() -> hasKey(cache, key)), adapter, () -> {
           requireKey(cache, key);
           return proceed(invoker);
         });
@@ -215,11 +216,19 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
 
     /** A key that comes out differently here shows that the method would run for somebody else, such as the default tenant. */
     private void requireKey(CacheserviceCache cache, String key) {
-      Operation here = again();
-      if (here.getCaches().contains(cache) && key.equals(cache.spell(here.generateKey(null)))) return;
+      if (hasKey(cache, key)) return;
       throw new IllegalStateException(
           "the key of " + getMethod() + " has changed between the call and the method's turn to run. If it depends on a"
               + " thread-local variable, register that with Micrometer's ContextRegistry, or pass it as an argument");
+    }
+
+    private boolean hasKey(CacheserviceCache cache, String key) {
+      try {
+        Operation here = again();
+        return here.getCaches().contains(cache) && key.equals(cache.spell(here.generateKey(null)));
+      } catch (RuntimeException lacksAVariable) {
+        return false;
+      }
     }
 
     void useViews(ResolvableType type, Caller caller) {

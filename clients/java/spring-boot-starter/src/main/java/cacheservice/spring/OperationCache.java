@@ -40,7 +40,9 @@ final class OperationCache implements Cache {
     return readKey;
   }
 
+  /** A method that may read old rows gets no reservation, so that its result is not stored. */
   void reserve(String key) {
+    if (OldReads.inThread()) return;
     reservedKey = key;
     reservation = cache.client.reserveAsync(key).join();
   }
@@ -107,7 +109,7 @@ final class OperationCache implements Cache {
   @Override
   public boolean evictIfPresent(Object key) {
     String spelled = cache.spell(key);
-    earlyEviction = transaction -> transaction.evicted(spelled);
+    earlyEviction = transaction -> transaction.evicted(spelled, cache.prefix());
     return cache.evict(spelled, transaction());
   }
 

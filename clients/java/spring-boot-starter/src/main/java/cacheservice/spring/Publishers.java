@@ -4,6 +4,7 @@ import io.grpc.Context;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.function.Function;
+import java.util.function.Supplier;
 import org.springframework.core.ReactiveAdapter;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
@@ -15,7 +16,7 @@ final class Publishers {
 
   /** Each subscription reads the cache, and the method runs with its subscriber's context. */
   static Object load(
-      CacheserviceCache cache, Function<Transaction, Load> load, Caller caller, ReactiveAdapter adapter, Callable<Object> method) {
+      CacheserviceCache cache, Function<Transaction, Load> load, Supplier<Caller> caller, ReactiveAdapter adapter, Callable<Object> method) {
     Flux<Object> elements = Mono.fromCallable(method).flatMapMany(adapter::toPublisher);
     boolean many = adapter.isMultiValue();
     Mono<Object> loader = many ? elements.collectList().cast(Object.class) : elements.singleOrEmpty();
@@ -26,7 +27,7 @@ final class Publishers {
           Context enclosing = subscriber.getOrDefault(Publishers.class, Context.current());
           Context previous = enclosing.attach();
           try {
-            return Mono.fromFuture(load.apply(reactive != null ? reactive : cache.transaction()).getAsync(caller.forSubscriber(), () ->
+            return Mono.fromFuture(load.apply(reactive != null ? reactive : cache.transaction()).getAsync(caller.get(), () ->
                 loader.contextWrite(own -> own.putAll(subscriber).put(Publishers.class, Context.current())).toFuture()));
           } finally {
             enclosing.detach(previous);

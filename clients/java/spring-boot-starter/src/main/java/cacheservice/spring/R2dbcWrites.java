@@ -2,6 +2,7 @@ package cacheservice.spring;
 
 import cacheservice.spring.Transaction.Writes;
 import io.r2dbc.spi.Connection;
+import io.r2dbc.spi.IsolationLevel;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import org.apache.commons.logging.LogFactory;
@@ -10,12 +11,19 @@ import org.springframework.transaction.reactive.TransactionContext;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
 
-/** Asks PostgreSQL whether a reactive transaction has written. It is a class of its own, because R2DBC may be absent. */
+/** Asks a reactive transaction's connection what it reads. It is a class of its own, because R2DBC may be absent. */
 final class R2dbcWrites {
   /** By version, since other databases use the name too. */
   private static final Map<String, Boolean> IS_POSTGRES = new ConcurrentHashMap<>();
 
   private R2dbcWrites() {}
+
+  /** Whether a connection keeps a snapshot, as MySQL's do by default. R2DBC cannot tell how old that is. */
+  static boolean hasSnapshot(TransactionContext context) {
+    return context.getResources().values().stream()
+        .map(resource -> resource instanceof ConnectionHolder holder ? holder.getConnection().getTransactionIsolationLevel() : null)
+        .anyMatch(level -> level != null && level != IsolationLevel.READ_COMMITTED && level != IsolationLevel.READ_UNCOMMITTED);
+  }
 
   static Mono<Writes> of(TransactionContext context) {
     return Mono.defer(() -> {

@@ -24,12 +24,15 @@ final class ReactiveTransactions implements TransactionSynchronization, Ordered 
   private ReactiveTransactions(TransactionContext context, Evictions evictions) {
     this.context = context;
     Integer isolation = context.getCurrentTransactionIsolationLevel();
+    boolean hasSnapshot =
+        isolation != null ? isolation > TransactionDefinition.ISOLATION_READ_COMMITTED : R2DBC && R2dbcWrites.hasSnapshot(context);
     Writes writes =
-        isolation != null && isolation == TransactionDefinition.ISOLATION_READ_UNCOMMITTED
+        hasSnapshot || isolation != null && isolation == TransactionDefinition.ISOLATION_READ_UNCOMMITTED
             ? Writes.SOME
             : context.isCurrentTransactionReadOnly() ? Writes.NONE : Writes.UNKNOWN;
     boolean asks = R2DBC && writes == Writes.UNKNOWN;
     transaction = new Transaction(evictions, () -> writes, asks ? () -> R2dbcWrites.of(context).toFuture() : null);
+    if (hasSnapshot) transaction.rolledBack(); // The result of a put may be an old row too.
   }
 
   /** Returns null outside a transaction. */

@@ -1,11 +1,13 @@
 package cacheservice.spring;
 
+import cacheservice.Log;
 import cacheservice.Reservation;
 import cacheservice.ValueCodec;
 import java.util.*;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
+import org.apache.commons.logging.LogFactory;
 import org.springframework.cache.Cache.ValueWrapper;
 import org.springframework.cache.support.SimpleValueWrapper;
 
@@ -18,6 +20,8 @@ import org.springframework.cache.support.SimpleValueWrapper;
  */
 final class Transaction {
   private static final int MAX_HELD = 10_000, MAX_HELD_BYTES = 16 << 20;
+  /** Beyond these, a cache is cleared at the end, in place of its further keys. A key has at most a kilobyte. */
+  static final int MAX_KEY_BYTES = 16 << 20, KEY_OVERHEAD_BYTES = 100, MAX_PREFIXES = 10_000;
 
   /** Whether a query may see uncommitted changes, from the best case to the worst. */
   enum Writes {
@@ -44,7 +48,7 @@ final class Transaction {
   private final Supplier<CompletableFuture<Writes>> laterWrites;
   private Set<String> keys = new LinkedHashSet<>(), prefixes = new LinkedHashSet<>();
   private Map<String, Held> held = new LinkedHashMap<>();
-  private long heldBytes;
+  private long heldBytes, keyBytes;
   private boolean isWhole = true, hasEnded;
 
   Transaction(Evictions evictions, Supplier<Writes> writes) {
@@ -73,14 +77,23 @@ final class Transaction {
     return keys.contains(key) || prefixes.contains(prefix);
   }
 
-  synchronized void evicted(String key) {
+  synchronized void evicted(String key, String prefix) {
     if (hasEnded) return;
-    keys.add(key);
     forget(key);
+    if (covers(key, prefix)) return;
+    if (keyBytes < MAX_KEY_BYTES) {
+      keys.add(key);
+      keyBytes += key.length() + KEY_OVERHEAD_BYTES;
+    } else {
+      cleared(prefix);
+      LogFactory.getLog(Transaction.class).warn("a transaction changes too many keys to remember, so its end clears " + Log.quoted(prefix));
+    }
   }
 
   synchronized void cleared(String prefix) {
-    if (!hasEnded) prefixes.add(prefix);
+    if (hasEnded || prefixes.contains(prefix)) return;
+    if (prefixes.size() >= MAX_PREFIXES) throw new IllegalStateException("a transaction may clear at most " + MAX_PREFIXES + " caches");
+    prefixes.add(prefix);
   }
 
   /** Holds back a value. That of a future may arrive after the end. */
@@ -151,7 +164,7 @@ final class Transaction {
       keys = new LinkedHashSet<>();
       prefixes = new LinkedHashSet<>();
       held = new LinkedHashMap<>();
-      heldBytes = 0;
+      heldBytes = keyBytes = 0;
     }
     try {
       values.forEach((key, value) -> {

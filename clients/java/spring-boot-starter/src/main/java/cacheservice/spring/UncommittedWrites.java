@@ -21,10 +21,10 @@ final class UncommittedWrites {
       "SELECT version() LIKE 'PostgreSQL %' AND version() NOT LIKE 'PostgreSQL 9.%' AND version() NOT LIKE 'PostgreSQL 8.%'"
           + " AND version() NOT LIKE '%-YB-%'";
   static final String POSTGRES_HAS_WRITTEN = "SELECT txid_current_if_assigned() IS NOT NULL";
-  private static final boolean JDBC = isPresent("org.springframework.jdbc.datasource.ConnectionHolder");
-  private static final boolean JPA =
+  static final boolean JDBC = isPresent("org.springframework.jdbc.datasource.ConnectionHolder");
+  static final boolean JPA =
       isPresent("org.springframework.orm.jpa.EntityManagerHolder") && isPresent("jakarta.persistence.EntityManager");
-  private static final boolean HIBERNATE = isPresent("org.hibernate.Session");
+  static final boolean HIBERNATE = isPresent("org.hibernate.Session");
   /** Those of message brokers, and MyBatis's, which writes through a connection before each query. */
   private static final Pattern HOLDERS_WITHOUT_ROWS = Pattern.compile("(Kafka|Jms|Rabbit|Pulsar)ResourceHolder|SqlSessionHolder");
   /** For each product and version, the query that says whether a transaction has written, or an empty string. */

@@ -237,6 +237,21 @@ class CachingTest {
   }
 
   @Test
+  void aPublisherStaysInTheThreadOfItsSubscriberDespiteADecorator() {
+    Mono<String> where = Mono.fromCallable(() -> TENANT.get() + " " + Thread.currentThread().getName());
+    TENANT.set("acme");
+    Mono<String> blocked = shop.mono(id, where), scheduled = shop.mono(UUID.randomUUID(), where), keyed = shop.byVariable(id, TENANT);
+    TENANT.remove();
+    assertThat(TransactionTest.<String>elsewhere(() -> {
+      Thread.currentThread().setName("subscriber");
+      TENANT.set("acme");
+      return blocked.block() + " keeps " + TENANT.get();
+    })).isEqualTo("acme subscriber keeps acme");
+    assertThat(scheduled.subscribeOn(Schedulers.boundedElastic()).block()).startsWith("acme boundedElastic");
+    assertThat(TransactionTest.<String>elsewhere(keyed::block)).isEqualTo("acme");
+  }
+
+  @Test
   void aMethodDoesNotRunWhereItsKeyWouldBeAnother() {
     var tenant = ThreadLocal.withInitial(() -> "default");
     Callable<Mono<String>> call = () -> {

@@ -155,6 +155,20 @@ class TransactionTest {
   }
 
   @Test
+  void aTransactionWithTooManyKeysClearsTheirCacheAtItsEnd() {
+    var other = (CacheserviceCache) application.getBean(CacheManager.class).getCache("bulk");
+    h2.executeWithoutResult(status -> {
+      for (int i = 0; i < Transaction.MAX_KEY_BYTES / 1_000; i++) other.transaction().evicted("bulk:" + "k".repeat(900) + i, other.prefix());
+      shop.evict(id);
+      assertThat(elsewhere(() -> shop.plain(id, () -> "old"))).isEqualTo("old");
+      assertThat(load(Style.PLAIN, "own")).isEqualTo("own");
+      elsewhere(() -> shop.plain("bystander", () -> "cached"));
+    });
+    assertThat(shared()).isNull();
+    assertThat(cache.get("bystander")).isNull();
+  }
+
+  @Test
   void putIfAbsentReplacesAReservation() {
     opaque.executeWithoutResult(status -> {
       load(Style.PLAIN, "loaded");
