@@ -13,6 +13,7 @@ import argparse
 import asyncio
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -20,6 +21,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import asdict, dataclass, field
+from importlib.util import find_spec
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -30,7 +32,7 @@ from cacheservice.client.cluster.placement import ring_of
 from cacheservice.testing import ProcessCluster, wait_until
 from cacheservice.testing.processes import free_port
 from cacheservice.testing.reaper import doomed_group
-from tests.programs import program
+from tests.programs import ROOT
 
 KILL_SECONDS = 20
 DOWN_SECONDS = 5
@@ -40,6 +42,7 @@ QUIET_SECONDS = 20
 """A run ends when no job has run for this long."""
 MASTER = "jobs"
 WORKERS = 2
+VALKEY_SERVER = shutil.which("valkey-server") or str(ROOT / ".tools/valkey/bin/valkey-server")
 _APP = "tests.faults.checks.job_queue_app"
 _WORKER_COMMANDS = {
     "celery": ("celery", "--app", _APP, "worker", "--concurrency", "2", "--hostname", "{name}"),
@@ -163,7 +166,7 @@ class Valkeys:
     def _start(self, port: int) -> None:
         self._processes[port] = [
             subprocess.Popen(
-                [program("valkey-server"), *arguments],
+                [VALKEY_SERVER, *arguments],
                 cwd=self._folder / str(port),
                 stdout=subprocess.DEVNULL,
                 process_group=doomed_group(),
@@ -279,6 +282,10 @@ def main() -> None:
     parser.add_argument("--rate", type=float, default=125, help="jobs a second")
     parser.add_argument("--logs", type=Path, help="a new folder in which to keep the logs")
     options = parser.parse_args()
+    if missing := [each for each in options.libraries if find_spec(each) is None]:
+        parser.error(f"{missing[0]} is missing: install the dependency group `benchmark`")
+    if "valkey" in options.servers and not shutil.which(VALKEY_SERVER):
+        parser.error("valkey-server is missing: run `make tools`")
     with TemporaryDirectory() as temporary:
         for library in options.libraries:
             for server in options.servers:
