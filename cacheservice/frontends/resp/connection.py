@@ -2,6 +2,9 @@
 
 Consecutive commands on keys run together, as a `Window`. Any other command runs alone.
 
+A client that lags behind its replies is slowed down. But one that has read none for a second may be unable to
+before it has sent its whole pipeline, so the node reads ahead, and keeps the commands as far as they fit.
+
 After a pause that was long enough for the node to be replaced, it begins no more commands from connections
 that are closed by then, even if only for sending: their clients may have timed out, and written since. That
 needs Linux, and a close can go unnoticed behind a pipeline of more than about 100 KiB.
@@ -67,6 +70,8 @@ _BEFORE_JOIN: Final = (*_BEFORE_AUTH, *_MULTI, b"client", b"command", b"config",
 _WRITE_NOTHING: Final = frozenset((*_BEFORE_JOIN, b"ping", b"watch")) - {b"exec"}
 _UNDIVIDED_BYTES: Final = 4 * 1024
 """Size up to which clients send a pipeline in one piece. redis-py divides it at 6,000 bytes."""
+_READ_AHEAD_STEP: Final = 1 << 20
+"""Reading ahead leaves this much of the budget free, and each so many bytes of it count as progress."""
 _HTTP: Final = (b"post", b"host:")
 """Words that begin lines of an HTTP request. A web page could otherwise send commands in a request's body."""
 
@@ -328,6 +333,8 @@ class Connection(Client):
                 if self._burst_bytes + len(data) <= _UNDIVIDED_BYTES or self.idle_seconds > 1:
                     self._has_written = False
                 self._burst_bytes = 0
+            if self.stalled_seconds and self._is_deadlocked() and self._ends_step(len(data)):
+                self.stalled_seconds = 0
             self._burst_bytes += len(data)
             self._parser.feed(data)
             if len(data) > LARGE_BYTES:
@@ -648,7 +655,8 @@ class Connection(Client):
         if self.is_closed:
             return
         is_paused = self._parser.is_paused  # Such a client keeps its place among the uploads.
-        may_upload = clients.may_upload(self, is_large and (self._needs_input or is_paused))
+        wants_more = is_large and (self._needs_input or is_paused or self._may_read_ahead(unparsed))
+        may_upload = clients.may_upload(self, wants_more)
         should_read = (may_upload and not (is_paused or self._has_read_much)) or not is_large
         if should_read != self._is_reading and not self._has_input_ended:
             self._is_reading = should_read
@@ -657,6 +665,18 @@ class Connection(Client):
             else:
                 self.transport.pause_reading()
         clients.enforce_budget()
+
+    def _is_deadlocked(self) -> bool:
+        """Whether the client's commands wait for it to read, and it has not done so since the last tick."""
+        return self.idle_seconds > 0 and self._output.is_paused and not self.budget.has_room(0)
+
+    def _ends_step(self, size: int) -> bool:
+        return self._burst_bytes % _READ_AHEAD_STEP + size >= _READ_AHEAD_STEP
+
+    def _may_read_ahead(self, unparsed: int) -> bool:
+        shared = self.port.clients.budget
+        has_room = unparsed < shared.per_connection and not shared.is_overdrawn_by(_READ_AHEAD_STEP)
+        return has_room and self._is_deadlocked()
 
     def _clean_up(self) -> None:
         """Releases the state of a closed connection, once no command can add to it."""

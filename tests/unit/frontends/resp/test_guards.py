@@ -204,6 +204,39 @@ async def test_a_slow_reader_holds_bounded_memory(ending: str, monkeypatch: pyte
         await until(lambda: budget.used == 0)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("commands", "reads"), [(2_000, True), (8_000, True), (8_000, False)])
+async def test_a_client_that_sends_before_it_reads_is_dropped_only_if_it_overflows_and_never_reads(
+    commands: int, reads: bool
+) -> None:
+    async with redis_cluster(max_buffer_memory="16MiB") as cluster:
+        clients, key, value = clients_of(cluster), "k" * 3_000, bytes(20_000)
+        client = await cluster.connect()
+        client.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+        await client(["SET", key, value])
+        [connection] = redis_connections(cluster.servers["n1"])
+        client.send(*[["GET", key]] * commands)
+        await until(lambda: not (connection.budget.has_room(0) or connection.is_busy))
+        await until(lambda: not connection.transport.is_reading())
+        assert clients.budget.used - clients.budget.unsent < 1 << 20
+
+        def is_read() -> bool:
+            connection.idle_seconds = 0
+            clients.tick()
+            if commands == 2_000:
+                return not client.writer.transport.get_write_buffer_size()
+            return clients.budget.used > 15 << 20
+
+        await until(is_read)
+        assert not clients.budget.is_overdrawn_by(0)
+        if reads:
+            for _ in range(commands):
+                assert await client.receive() == value
+        else:
+            await until(lambda: lose_patience(cluster) or not clients.by_id)
+        await until(lambda: clients.budget.used == 0)
+
+
 @pytest.mark.parametrize("ending", ["reads", "leaves"])
 async def test_the_pipelines_of_all_clients_are_parsed_only_as_far_as_there_is_memory(ending: str) -> None:
     async def most_requests() -> None:
