@@ -25,13 +25,16 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 
 from cacheservice.persistence.threads import yield_cpu
 from cacheservice.server.process.background import supervise
+from cacheservice.server.telemetry import variables
+from cacheservice.server.telemetry.deltas import Deltas
 from cacheservice.server.telemetry.series import JOB
 from cacheservice.telemetry.otel import SCOPE
 from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
 
-DEFAULT_INTERVAL_MS: Final = 60_000
+DEFAULT_INTERVAL_SECONDS: Final = 60.0
+DEFAULT_TIMEOUT_SECONDS: Final = 10.0
 LAST_PUSH_SECONDS: Final = 2.0
 """Time that the last push may take when the node stops."""
 _ITEMS_PER_TURN: Final = 4
@@ -48,15 +51,15 @@ def exporter_of_environment(signal: str) -> Any:
     `signal` is "metrics" or "traces". The exporter itself reads its endpoint and headers from
     OTEL_EXPORTER_OTLP_*.
     """
-    get, name = os.environ.get, signal.upper()
-    has_endpoint = get("OTEL_EXPORTER_OTLP_ENDPOINT") or get(f"OTEL_EXPORTER_OTLP_{name}_ENDPOINT")
-    chosen = get(f"OTEL_{name}_EXPORTER") or ("otlp" if has_endpoint else "none")
-    if get("OTEL_SDK_DISABLED", "").lower() == "true" or "otlp" not in chosen.split(","):
+    variables.normalize()
+    if not variables.is_pushed(signal):
         return None
-    protocol = get(f"OTEL_EXPORTER_OTLP_{name}_PROTOCOL") or get("OTEL_EXPORTER_OTLP_PROTOCOL") or ""
+    protocol = os.environ.get(variables.of_exporter(signal, "PROTOCOL"), "")
     exporter = _EXPORTERS.get(protocol, _DEFAULT_EXPORTER)
+    # The exporter would take this variable for seconds.
+    timeout = variables.seconds(variables.of_exporter(signal, "TIMEOUT"), DEFAULT_TIMEOUT_SECONDS)
     for found in entry_points(group=f"opentelemetry_{signal}_exporter", name=exporter):
-        return found.load()()
+        return found.load()(timeout=timeout)
     _log.warning("%s are not pushed: install opentelemetry-exporter-%s", signal, exporter.replace("_", "-"))
     return None
 
@@ -71,7 +74,9 @@ class MetricsPusher:
         self._exporter = exporter
         self._collect = collect
         self._resource = resource
-        self._interval = float(os.environ.get("OTEL_METRIC_EXPORT_INTERVAL") or DEFAULT_INTERVAL_MS) / 1_000
+        self._interval = variables.seconds("OTEL_METRIC_EXPORT_INTERVAL", DEFAULT_INTERVAL_SECONDS)
+        temporality = os.environ.get("OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE", "cumulative")
+        self._deltas = None if temporality == "cumulative" else Deltas()
         self._task = asyncio.create_task(supervise("metrics push", self._run))
 
     async def close(self) -> None:
@@ -92,8 +97,9 @@ class MetricsPusher:
     async def _export(self) -> None:
         """Sends the metrics. The exporter logs its errors itself."""
         metrics = []
-        for metric in await self._collect():
+        for collected in await self._collect():
             await self._scheduler.pause(JOB)
+            metric = collected if self._deltas is None else self._deltas.of(collected)
             points: Any = YieldingList(metric.data.data_points)
             metrics.append(replace(metric, data=replace(metric.data, data_points=points)))
         await self._scheduler.pause(JOB)

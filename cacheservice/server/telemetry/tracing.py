@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import Token
@@ -93,8 +94,13 @@ class Tracing:
     """Creates and exports server spans, only for calls whose caller has sampled its trace."""
 
     def __init__(self, exporter: SpanExporter, resource: Resource) -> None:
-        self._provider = TracerProvider(ParentBased(ALWAYS_OFF), resource, shutdown_on_exit=False)
-        self._provider.add_span_processor(BatchSpanProcessor(_YieldingExporter(exporter)))
+        chosen = TracerProvider(resource=resource, shutdown_on_exit=False).sampler  # By OTEL_TRACES_SAMPLER.
+        sampler = ParentBased(ALWAYS_OFF, remote_parent_sampled=chosen)
+        self._provider = TracerProvider(sampler, resource, shutdown_on_exit=False)
+        queue = int(os.environ.get("OTEL_BSP_MAX_QUEUE_SIZE", 2_048))
+        batch = min(queue, int(os.environ.get("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512)))  # Or the SDK raises.
+        processor = BatchSpanProcessor(_YieldingExporter(exporter), max_export_batch_size=batch)
+        self._provider.add_span_processor(processor)
         self._tracer = self._provider.get_tracer(SCOPE)
         self._second = 0
         """The monotonic second in which the last span started."""

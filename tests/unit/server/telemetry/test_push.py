@@ -6,16 +6,20 @@ import asyncio
 import logging
 import socket
 from contextlib import AsyncExitStack
+from functools import partial
 from importlib.metadata import EntryPoints
 from pathlib import Path
 
 import pytest
+from opentelemetry.proto.metrics.v1.metrics_pb2 import AGGREGATION_TEMPORALITY_DELTA
 
-from cacheservice.server.telemetry import otlp
+from cacheservice import Client
+from cacheservice.server.telemetry import otlp, variables
 from cacheservice.server.telemetry.otlp import exporter_of_environment
-from cacheservice.testing import NodeProcess
+from cacheservice.testing import LocalCluster, NodeProcess
 from tests.unit.server.serving import started
 from tests.unit.server.telemetry.collector import Collector, collector_fixture  # noqa: F401
+from tests.waiting import until
 
 
 @pytest.mark.slow
@@ -55,7 +59,7 @@ def test_a_collector_that_hangs_does_not_keep_the_node(
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", f"http://127.0.0.1:{silent.getsockname()[1]}")
-        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "600")
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "600000")
         node = NodeProcess(tmp_path, "n1")
         node.wait_ready()
         assert node.stop() == 0
@@ -63,7 +67,7 @@ def test_a_collector_that_hangs_does_not_keep_the_node(
 
 
 @pytest.mark.parametrize(
-    "variables",
+    "environment",
     [
         {},
         {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://h", "OTEL_METRICS_EXPORTER": "none"},
@@ -71,10 +75,62 @@ def test_a_collector_that_hangs_does_not_keep_the_node(
         {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://h", "OTEL_SDK_DISABLED": "true"},
     ],
 )
-def test_nothing_is_pushed_unasked(variables: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in variables.items():
+def test_nothing_is_pushed_unasked(environment: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in environment.items():
         monkeypatch.setenv(name, value)
     assert exporter_of_environment("metrics") is None
+
+
+@pytest.mark.parametrize("chosen", ["prometheus, otlp", "OTLP", "console,otlp", ""])
+def test_exporters_are_a_list_of_names_in_any_case(chosen: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
+    monkeypatch.setenv("OTEL_METRICS_EXPORTER", chosen)
+    assert exporter_of_environment("metrics") is not None
+
+
+def test_the_timeout_is_in_milliseconds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "2500")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "500")
+    names = [variables.of_exporter(signal, "TIMEOUT") for signal in ("metrics", "traces")]
+    assert [variables.seconds(name, 10) for name in names] == [2.5, 0.5]
+
+
+@pytest.mark.slow
+async def test_invalid_variables_get_a_warning_and_their_default(
+    collector: Collector, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    invalid = {
+        "OTEL_METRIC_EXPORT_INTERVAL": "30s",
+        "OTEL_EXPORTER_OTLP_TIMEOUT": "-1",
+        "OTEL_EXPORTER_OTLP_COMPRESSION": "zip",
+        "OTEL_EXPORTER_OTLP_PROTOCOL": "http/json",
+        "OTEL_BSP_SCHEDULE_DELAY": "0",
+        "OTEL_SPAN_ATTRIBUTE_COUNT_LIMIT": "many",
+    }
+    for name, value in {**invalid, "OTEL_BSP_MAX_QUEUE_SIZE": "100"}.items():
+        monkeypatch.setenv(name, value)
+    async with AsyncExitStack() as stack:
+        await started(stack)
+    assert len(collector.metrics) == 1
+    for name, value in invalid.items():
+        assert caplog.text.count(f"ignoring {name}={value}, which must be") == 1
+
+
+@pytest.mark.slow
+async def test_deltas_add_up_to_the_total(collector: Collector, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OTEL_METRIC_EXPORT_INTERVAL", "20")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE", "Delta")
+    async with LocalCluster(1) as cluster, Client(cluster.addresses) as client:
+        for number in range(3):
+            await client.set(f"a:{number}", b"")
+            await until(partial(lambda seen: len(collector.metrics) > seen + 1, len(collector.metrics)))
+    pushed = [each for it in collector.metrics for each in it.resource_metrics[0].scope_metrics[0].metrics]
+    writes = [each.sum for each in pushed if each.name == "cacheservice.writes" and each.sum.data_points]
+    assert {each.aggregation_temporality for each in writes} == {AGGREGATION_TEMPORALITY_DELTA}
+    assert sum(point.as_int + point.as_double for each in writes for point in each.data_points) == 3
+    delays = [each.histogram for each in pushed if each.name == "cacheservice.batch.duration"]
+    points = [point for each in delays for point in each.data_points]
+    assert sum(point.count for point in points) == sum(sum(point.bucket_counts) for point in points) <= 3
 
 
 def test_a_missing_exporter_is_reported(
