@@ -16,10 +16,8 @@ RUN python -m venv --without-pip /opt/venv \
 RUN python -m compileall -q -j 0 --invalidation-mode unchecked-hash \
         "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" /opt/venv
 
-# With huge pages, storing a value of several megabytes takes a fraction of the time: most of it is page faults.
 # A published port is of no use to who listens on the loopback alone.
 ENV PATH=/opt/venv/bin:$PATH \
-    GLIBC_TUNABLES=glibc.malloc.hugetlb=1 \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \
     CACHESERVICE_LISTEN=[::]:7700

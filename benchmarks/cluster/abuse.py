@@ -39,7 +39,6 @@ from benchmarks.cluster.abusive_redis_callers import REDIS_CALLERS
 from benchmarks.cluster.memory_accounts import ROWS, Site, fill_up
 from benchmarks.cluster.overload import meets_goals
 from benchmarks.harness.pods import Pod, peak_bytes, production_pod
-from benchmarks.harness.servers import AS_IN_THE_IMAGE
 from benchmarks.harness.steady_load import print_table, until
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice import Client, SyncClient
@@ -77,7 +76,7 @@ class Served(NodeProcess):
         pod: Pod | None = None,
         prefix: Sequence[str] = (),
     ) -> None:
-        variables = pod.variables if pod else AS_IN_THE_IMAGE
+        variables = pod.variables if pod else {}
         super().__init__(folder, node_id, *flags, source=Path(source), variables=variables, prefix=prefix)
         os.sched_setaffinity(self.process.pid, OF_NODES)
         self.largest = 0

@@ -25,7 +25,6 @@ import redis
 
 from benchmarks.harness.pods import Pod, peak_bytes, production_pod
 from benchmarks.harness.production import HOST, Setting, Valkey, make_credentials
-from benchmarks.harness.servers import AS_IN_THE_IMAGE
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice import Client, SyncClient, Tls
 from cacheservice.errors import CacheServiceError
@@ -97,7 +96,7 @@ class Site(ExitStack):
 
     def start(self, nodes: int, mib: int) -> None:
         self._settings = Settings(max_memory=mib * MiB, max_connections=1)
-        self._start(nodes, f"--max-memory {mib}MiB", AS_IN_THE_IMAGE)
+        self._start(nodes, f"--max-memory {mib}MiB", {})
 
     def start_full_pod(self, value_bytes: int, nodes: int = 1) -> None:
         """Starts nodes with the production values, and fills them."""

@@ -28,7 +28,7 @@ import redis
 from benchmarks.cluster import tail_probe
 from benchmarks.cluster.tail_probe import HOST, Caller, GrpcCaller, Read, RedisCaller
 from benchmarks.harness.pods import Pod
-from benchmarks.harness.servers import AS_IN_THE_IMAGE, free_ports, program
+from benchmarks.harness.servers import free_ports, program
 from cacheservice import Client
 from cacheservice.ring import Ring, RingMember
 
@@ -289,7 +289,7 @@ class Ours(Server):
             self._collect() if self.setup == "otlp" else {}
         )
         if self.options.pod:
-            pod = Pod(round(POD_FACTOR * self.mib + POD_MIB) << 20, AS_IN_THE_IMAGE)
+            pod = Pod(round(POD_FACTOR * self.mib + POD_MIB) << 20, {})
             python = [*self.enter_context(pod.container()), *python]
             arguments += f" --memory-limit {pod.limit}"
             variables |= pod.variables

@@ -13,7 +13,6 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.harness.servers import AS_IN_THE_IMAGE
 from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice.testing.memory_group import MemoryGroup
 
@@ -49,7 +48,7 @@ def production_pod(build: Path, values: str = "") -> Pod:
     found = re.findall(rf"name: (CACHESERVICE_(?:{_SETTINGS.replace(' ', '|')}))\s+value: (.*)", text)
     variables = {name: json.loads(value) for name, value in found}
     [mib] = map(int, re.findall(r"limits:\s+memory: (\d+)Mi", text))
-    return Pod(mib << 20, variables | AS_IN_THE_IMAGE)
+    return Pod(mib << 20, variables)
 
 
 def peak_bytes(pid: int) -> int:

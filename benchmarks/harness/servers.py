@@ -16,8 +16,6 @@ from benchmarks.harness.unavailable import BenchmarkImpossible
 from cacheservice.testing import ProcessCluster, free_port
 
 START_SECONDS = 60.0
-AS_IN_THE_IMAGE = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
-"""Variables that the container image sets for the allocator."""
 
 
 @contextmanager

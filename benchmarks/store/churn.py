@@ -184,7 +184,7 @@ def ours(mib: int, pod: Pod | None = None) -> Iterator[Server]:
             "n1",
             *flags,
             *patient,
-            variables=pod.variables if pod else servers.AS_IN_THE_IMAGE,
+            variables=pod.variables if pod else {},
             prefix=prefix,
             module=churn_node.__name__,
         )

@@ -11,6 +11,7 @@ from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.server.config import Settings
 from cacheservice.server.process.background import enforce_memory_limit, guard_pod_memory, lend_pod_memory
 from cacheservice.server.process.control_group import limiting_group
+from cacheservice.server.process.lowered_limit import LoweredLimit
 from cacheservice.server.process.memory import (
     ConnectionLoan,
     ConnectionMemory,
@@ -47,12 +48,15 @@ class ProcessMemory:
         """Returns the loops that keep the limit; see `NodeServer.limit_process_memory`."""
         settings, account = self._settings, self._node.shard.memory
         can_lend = resident_bytes() > 0 and any(part.evicts for part in account.parts)
+        lowered = LoweredLimit(settings, workers, account)
+        following = ("memory limit", lowered.follow)
         if lends and settings.memory_limit is not None and can_lend:
-            return self._lend(snapshots, workers)
+            return [following, *self._lend(snapshots, workers, lowered)]
         self._limiter = MemoryLimiter(account, settings.region_bytes, self._connections)
-        return [("memory", partial(enforce_memory_limit, self._limiter, self._buffers, self._node.scheduler))]
+        enforcing = partial(enforce_memory_limit, self._limiter, self._buffers, self._node.scheduler)
+        return [following, ("memory", enforcing)]
 
-    def _lend(self, snapshots: Snapshots, workers: int) -> list[Loop]:
+    def _lend(self, snapshots: Snapshots, workers: int, lowered: LoweredLimit) -> list[Loop]:
         settings, account, volume = self._settings, self._node.shard.memory, None
         loops: list[Loop] = []
         if settings.data_dir is not None:
@@ -62,7 +66,9 @@ class ProcessMemory:
         PADDING.is_on = True
         self._limiter = limiter = PodLimiter(
             account,
-            pod_memory(settings, limiting_group(), workers, volume),
+            pod_memory(settings, limiting_group(), workers, volume)._replace(
+                lowered_bytes=lambda: lowered.bytes
+            ),
             self._node.clock,
             resident_bytes,
             lambda: self._buffers.used,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
@@ -26,7 +27,7 @@ class ControlGroup(NamedTuple):
         That is all but clean page cache. Version 1 does not count socket buffers towards the limit.
         """
         try:
-            rows = dict(map(str.split, (self.folder / "memory.stat").read_text().splitlines()))
+            rows = _statistics(self.folder)
             if self.version == 1:
                 kernel = _read_number(self.folder / "memory.kmem.usage_in_bytes") or 0
                 return kernel + sum(int(rows[name]) for name in _HELD_IN_VERSION_1)
@@ -59,9 +60,9 @@ def _limited_groups(root: Path, line: str) -> list[ControlGroup]:
     """Returns the group of a line of /proc/self/cgroup after its ancestors, as far as they have limits."""
     _, controllers, path = line.split(":", 2)
     if not controllers:
-        mount, version, name = root / "sys/fs/cgroup", 2, "memory.max"
+        mount, version = root / "sys/fs/cgroup", 2
     elif "memory" in controllers.split(","):
-        mount, version, name = root / "sys/fs/cgroup/memory", 1, "memory.limit_in_bytes"
+        mount, version = root / "sys/fs/cgroup/memory", 1
     else:
         return []
     whole = PurePosixPath(path)
@@ -69,8 +70,23 @@ def _limited_groups(root: Path, line: str) -> list[ControlGroup]:
     return [
         ControlGroup(folder, version, limit)
         for folder in folders
-        if (limit := _read_number(folder / name)) is not None and limit < _UNLIMITED
+        if (limit := _limit_of(folder, version)) < _UNLIMITED
     ]
+
+
+def _limit_of(folder: Path, version: int) -> int:
+    """Above memory.high, the kernel throttles a process. The hierarchical limit covers hidden ancestors."""
+    if version == 2:
+        limits = [_read_number(folder / "memory.max"), _read_number(folder / "memory.high")]
+    else:
+        limits = [_read_number(folder / "memory.limit_in_bytes")]
+        with suppress(OSError, KeyError, ValueError):
+            limits.append(int(_statistics(folder)["hierarchical_memory_limit"]))
+    return min((each for each in limits if each is not None), default=_UNLIMITED)
+
+
+def _statistics(folder: Path) -> dict[str, str]:
+    return dict(map(str.split, (folder / "memory.stat").read_text().splitlines()))
 
 
 def _read_number(file: Path) -> int | None:

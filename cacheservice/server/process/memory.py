@@ -63,6 +63,7 @@ YOUNG_OBJECTS = 5_000
 """Threshold of the garbage collector's youngest generation. With Python's 700 to 2,000, a collection would
 run every time that the queues of an overloaded node refill."""
 
+_PR_SET_THP_DISABLE = 41
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 _M_TRIM_THRESHOLD = -1
@@ -81,7 +82,12 @@ def configure_allocator() -> None:
 
     Message buffers use the same threshold, and page faults are expensive. So the threshold is higher than
     would be best for values alone, and the heap is trimmed lazily. Does nothing without `mallopt`.
+
+    It also turns transparent huge pages off, as Redis does. The kernel would join the heap's pages into huge
+    ones in the background, and so fill the holes that the node has returned, for which entries would pay.
     """
+    if (prctl := getattr(ctypes.CDLL(None), "prctl", None)) is not None:
+        prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
@@ -267,7 +273,8 @@ class MemoryLimiter:
     def _measure(self, resident: Callable[[], int]) -> None:
         """Sets `_level` to the resident memory over max_memory, without other budgets and due evictions."""
         doomed = sum(max(0, part.bytes - part.limit) for part in self._account.parts if part.evicts)
-        self._level = (resident() - self._slack - self._connections.bytes - doomed) / self._account.max_bytes
+        size = resident() - self._slack - self._connections.bytes - doomed + self._account.shortfall
+        self._level = size / self._account.max_bytes
 
     def _withhold(self) -> None:
         wanted = GAIN * max(0, min(self._level, MAX_GROWTH) - WITHHOLD_ABOVE)

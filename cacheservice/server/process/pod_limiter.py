@@ -30,6 +30,7 @@ In these cases, the loan differs.
 - Other files fill the volume: it shrinks to what the rest of it can snapshot, within 20 seconds.
 - A node starts: it is granted before the restore, so that the node has room for all that it held. It is never
   more than could fit below the target.
+- The pod's limit is lowered: target and ceiling fall with it, and so does max_memory (lowered_limit.py).
 - Nodes have different loans: it concerns only evictable entries, of which the coldest then have one copy.
 """
 
@@ -81,6 +82,8 @@ class PodMemory(NamedTuple):
     """The most that copies of messages take, which no budget counts. The ceiling leaves room for it."""
     max_entry_bytes: Callable[[], int]
     """Returns what the node's volume can snapshot."""
+    lowered_bytes: Callable[[], int] = lambda: 0
+    """Returns by how much the pod's limit is below the one for which the sizes above hold."""
 
 
 class PodLimiter:
@@ -225,16 +228,17 @@ class PodLimiter:
 
     def _set_bounds(self) -> None:
         account, pod = self._account, self._pod
-        self._target = min(self._process_limit - self._receive_buffers(), pod.max_target)
+        lowered = pod.lowered_bytes()
+        self._target = min(self._process_limit - self._receive_buffers(), pod.max_target) - lowered
         # Entries that are swapped out, or not written yet, must not make room for more than could fit.
         most = min(self._target - self._slack, pod.max_entry_bytes())
         self._max_loan = max(0, most - self._fillable_bytes())
         self._defragmenter.update(account.max_bytes + self._max_loan)
         self._zone_start = max(
-            self._process_limit - pod.copy_bytes - self._zone,
+            self._process_limit - lowered - pod.copy_bytes - self._zone,
             # A neighbour must not empty the store: it only keeps the process from growing.
             min(self._zone_start, self._size()),
-            int(MAX_GROWTH * account.max_bytes) + self._slack + self._connections.bytes,
+            int(MAX_GROWTH * (account.max_bytes - account.shortfall)) + self._slack + self._connections.bytes,
         )
 
     def _size(self) -> int:
@@ -255,4 +259,4 @@ class PodLimiter:
         """Returns max_memory without the HEADROOM that is free, which the account gives to no entries."""
         kept = [part for part in self._account.parts if not part.evicts]
         free = sum(max(0, min(part.max_bytes - part.bytes, int(HEADROOM * part.max_bytes))) for part in kept)
-        return self._account.max_bytes - free
+        return self._account.max_bytes - self._account.shortfall - free

@@ -289,3 +289,16 @@ def test_a_growing_heap_is_provided_with_pages_ahead_but_not_far() -> None:
     (usual_faults, _), (faults, unused) = grow(0), grow(512 * MiB)
     assert faults <= usual_faults / 4
     assert unused < (512 / 64 + 2) * MiB
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has transparent huge pages")
+def test_the_heap_gets_no_huge_pages_even_if_glibc_asks_for_them() -> None:
+    program = (
+        "from cacheservice.server.process.memory import configure_allocator; configure_allocator();"
+        "print(open('/proc/self/status').read())"
+    )
+    environment = os.environ | {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
+    assert "THP_enabled:\t0" in subprocess.check_output(
+        [sys.executable, "-c", program], env=environment, text=True
+    )

@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice.persistence.files import DataFolder
 from cacheservice.server.config import MiB, Settings
-from cacheservice.server.process.control_group import ControlGroup, limiting_group
+from cacheservice.server.process.control_group import ControlGroup, container_limit, limiting_group
 from cacheservice.server.process.sizing import SnapshotRoom, pod_memory
 
 
@@ -42,6 +42,26 @@ def test_of_equal_limits_the_outer_group_is_measured(tmp_path: Path) -> None:
     for folder in (outer, outer / "node"):
         (folder / "memory.max").write_text("9")
     assert limiting_group(tmp_path) == ControlGroup(outer, 2, 9)
+
+
+@pytest.mark.parametrize(
+    ("line", "files", "limit"),
+    [
+        ("0::/", {"memory.max": "9", "memory.high": "7"}, 7),
+        ("0::/", {"memory.max": "max", "memory.high": "7"}, 7),
+        ("0::/", {"memory.max": "9", "memory.high": "max"}, 9),
+        ("4:memory:/", {"memory/memory.stat": "total_rss 1\nhierarchical_memory_limit 7\n"}, 7),
+        ("4:memory:/", {"memory/memory.stat": f"hierarchical_memory_limit {2**63 - 4096}\n"}, None),
+    ],
+)
+def test_each_kind_of_limit_counts(
+    tmp_path: Path, line: str, files: dict[str, str], limit: int | None
+) -> None:
+    for name, text in {"../../../proc/self/cgroup": line, **files}.items():
+        path = (tmp_path / "sys/fs/cgroup" / name).resolve()
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    assert container_limit(tmp_path) == limit
 
 
 def worker(**more: Any) -> Settings:
