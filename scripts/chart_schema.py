@@ -24,6 +24,7 @@ CHOSEN_BY_CHART = frozenset(
             "redis_advertise",
             "redis_placement",
             "redis_password_file",
+            "open_grpc",
             "failure_domain",
             "zone",
             "ordinal",

@@ -26,7 +26,7 @@ GROUPS = {
         max_connection_memory max_connections max_in_flight default_timeout_seconds""",
     "Starting and stopping": """join_timeout_seconds warmup_timeout_seconds drain_seconds handoff_rate ordinal
         initial_pods""",
-    "The Redis port": """redis_listen redis_placement redis_password_file redis_scripts
+    "The Redis port": """redis_listen redis_placement redis_password_file open_grpc redis_scripts
         redis_load_wait_seconds redis_nx_is_fill redis_advertise redis_cluster_clients redis_master_names
         redis_sentinel_auth""",
     "Regions": "region regions regions_default region_queue_bytes region_warm_bytes_per_second",

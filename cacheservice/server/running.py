@@ -42,9 +42,9 @@ async def serve(
     address = await server.start()
     on_start()
     if settings.redis_password_file is not None and _tls(settings) != "required":
-        _log.warning(
+        _log.info(
             "The password protects only the Redis port: anyone who can connect to the gRPC port, %s, has "
-            "full access. Restrict it in the network (docs/operations/security.md)",
+            "full access. open_grpc says that the network restricts it (docs/operations/security.md)",
             settings.listen,
         )
     elif settings.access_file is None:

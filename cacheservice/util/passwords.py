@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from hashlib import sha256
 from typing import BinaryIO
 
 from cacheservice.util.files import WatchedFile
+from cacheservice.util.text_files import NotText, decode_text
 
 _log = logging.getLogger(__name__)
 
@@ -18,7 +20,7 @@ class Passwords:
     """Each line of the file is a password. Only digests are kept, so a comparison's time reveals none."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        """Raises ValueError if the file is unreadable or has no password."""
+        """Raises ValueError if the file is unreadable, or has no password or one that is not as it looks."""
         self._file = WatchedFile(path, _SETTING, _digests_in)
 
     def accepts(self, password: bytes) -> bool:
@@ -33,7 +35,25 @@ class Passwords:
 
 
 def _digests_in(file: BinaryIO) -> frozenset[bytes]:
-    digests = frozenset(sha256(line).digest() for line in file.read().splitlines() if line.strip())
-    if not digests:
+    try:
+        lines = re.split(r"\r\n?|\n", decode_text(file.read()))
+    except NotText as error:
+        raise ValueError(f"{_SETTING}: {file.name}: {error}") from None
+    passwords = {number: line for number, line in enumerate(lines, 1) if line.strip(" \t")}
+    if not passwords:
         raise ValueError(f"{_SETTING}: {file.name} has no password")
-    return digests
+    for number, password in passwords.items():
+        if flaw := _flaw_of(password, is_alone=len(passwords) == 1):
+            raise ValueError(f"{_SETTING}: line {number} of {file.name} {flaw}")
+    return frozenset(sha256(each.encode()).digest() for each in passwords.values())
+
+
+def _flaw_of(password: str, *, is_alone: bool) -> str:
+    """Says why a line is not the password that a person sees in it, without quoting it; "" if it is."""
+    if password != password.strip():
+        return "begins or ends with a space, which would be part of the password: remove it"
+    if not password.isprintable():
+        return "has a control character or an invisible one, which would be part of the password: remove it"
+    if password.startswith("#") and not is_alone:
+        return "begins with # like a comment, but each line is a password: remove it, or choose another"
+    return ""

@@ -63,11 +63,16 @@ def select(connection: Connection, args: list[bytes]) -> Reply:
     "auth",
     -2,
     "The password is one of `redis_password_file` or a token of the access file, and the user name is "
-    "ignored. Without either file, any password is accepted.",
+    "ignored. Without either file, a password alone is an error, and any user with a password is accepted.",
 )
 def auth(connection: Connection, args: list[bytes]) -> Reply:
     if len(args) > 3:
         raise Error(SYNTAX)
+    if len(args) == 2 and connection.port.passwords is None and connection.port.settings.access_file is None:
+        raise Error(
+            "ERR AUTH <password> called without any password configured for the default user. "
+            "Are you sure your configuration is correct?"
+        )
     _log_in(connection, args[-1])
     return OK
 

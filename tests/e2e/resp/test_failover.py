@@ -126,7 +126,7 @@ def test_clients_go_on_through_a_roll_and_crashes(where: str, folders: list[str]
     libraries = [library for folder in folders for library in LIBRARIES[folder]]
     rounds = Rounds([f"{library}/{mode}" for library in libraries for mode in ("cluster", "sentinel")])
     (password := tmp_path / "password").write_text("secret")
-    flags = ["--redis-password-file", str(password), "--redis-sentinel-auth", "none"]
+    flags = ["--redis-password-file", str(password), "--open-grpc", "true", "--redis-sentinel-auth", "none"]
     flags += ["--redis-scripts", "true"]
     known = [front] if where == "balanced" else ports
     with ExitStack() as stack:

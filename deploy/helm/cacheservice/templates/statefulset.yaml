@@ -125,6 +125,9 @@ spec:
             {{- if (($.Values.redis).passwordSecret).name }}
             - name: CACHESERVICE_REDIS_PASSWORD_FILE
               value: /redis/password
+            # The chart requires its network policy, or redis.openGrpc. Older images ignore this variable.
+            - name: CACHESERVICE_OPEN_GRPC
+              value: "true"
             {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}

@@ -154,7 +154,7 @@ async def test_lettuce_hears_of_a_failover_without_a_right_or_a_name(tmp_path: P
     )
     (file := tmp_path / "password").write_text("secret")
     settings: dict[str, Any] = {"redis_sentinel_auth": "none", "redis_master_names": ""}
-    async with redis_cluster(2, redis_password_file=file, **settings) as cluster:
+    async with redis_cluster(2, redis_password_file=file, open_grpc=True, **settings) as cluster:
         lettuce = await cluster.connect("n1")
         replies = await lettuce.pipeline(*(f"SUBSCRIBE {each}" for each in channels.split()))
         assert {reply[0] for reply in replies} == {b"subscribe"}
@@ -198,7 +198,7 @@ async def test_subscribers_hear_of_a_node_that_drains_and_of_nothing_that_is_pub
 @pytest.mark.parametrize("auth", ["required", "none"])
 async def test_without_the_password_a_client_learns_at_most_the_addresses(auth: str, tmp_path: Path) -> None:
     (file := tmp_path / "password").write_text("secret")
-    async with redis_cluster(redis_password_file=file, redis_sentinel_auth=auth) as cluster:
+    async with redis_cluster(redis_password_file=file, open_grpc=True, redis_sentinel_auth=auth) as cluster:
         redis, server = await cluster.connect(), cluster.servers["n1"]
         hello, master = await redis.pipeline("HELLO 3", ASK)
         if auth == "required":
