@@ -22,8 +22,8 @@ class Deltas:
         now = {frozenset((each.attributes or {}).items()): each for each in data.data_points}
         self._last[metric.name] = now
         points = [_since(before.get(labels), point) for labels, point in now.items()]
-        delta = AggregationTemporality.DELTA
-        return replace(metric, data=replace(data, data_points=points, aggregation_temporality=delta))
+        changes: Any = {"data_points": points, "aggregation_temporality": AggregationTemporality.DELTA}
+        return replace(metric, data=replace(data, **changes))
 
 
 def _since(last: Any, point: Any) -> Any:

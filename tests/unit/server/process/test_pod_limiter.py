@@ -54,7 +54,7 @@ class Process:
         self.others = others
         """The bytes of other processes in the pod."""
         self.extra = self.in_flight = self.connections = self.unfreed = self.evacuations = self.readings = 0
-        self.sockets = 0
+        self.sockets = self.lowered = 0
         self.gain = STRIPE
         """The most that an evacuation returns."""
         self.takes_holes = False
@@ -67,7 +67,7 @@ class Process:
         patch.setattr(defragmenter, "return_free_memory", self._trim)
         self.limiter = PodLimiter(
             self.account,
-            PodMemory(self._process_limit, TARGET, COPIES, lambda: volume),
+            PodMemory(self._process_limit, TARGET, COPIES, lambda: volume, lambda: self.lowered),
             self.clock,
             self.resident,
             lambda: self.in_flight,
@@ -154,6 +154,16 @@ def full(monkeypatch: pytest.MonkeyPatch) -> Process:
 def test_entries_get_what_the_process_leaves(full: Process) -> None:
     assert full.cache.bytes > 1.7 * MAX_MEMORY
     assert full.account.loan == pytest.approx(LOAN_GAIN * (TARGET - full.resident()), rel=0.05)
+
+
+def test_a_full_node_shrinks_to_a_lowered_limit(full: Process) -> None:
+    full.lowered = 140 * MiB
+    for step in range(1, 51):
+        full.account.set_shortfall(step * MiB)
+        full.work()
+    full.rest()
+    assert full.write(MAX_MEMORY) < CEILING - full.lowered
+    assert full.cache.bytes > 40 * MiB
 
 
 def test_a_full_node_does_not_compact_for_its_usual_writes(full: Process) -> None:
