@@ -41,6 +41,8 @@ class Permit:
         """When it loses its permit."""
         self.expires_at = inf
         """From when its loader is presumed gone, so that the load has no permit."""
+        self.client = 0
+        """On a node, the client whose load it is."""
 
     @property
     def ends_at(self) -> float:

@@ -284,6 +284,10 @@ class _Call:
         pem = next(iter(self._context.auth_context().get("x509_pem_cert", ())), None)
         return () if pem is None else names_in_pem(pem)
 
+    @property
+    def peer_address(self) -> str:
+        return self._context.peer()
+
     def time_remaining(self) -> float | None:
         return self._context.time_remaining()
 
@@ -356,6 +360,7 @@ class _PipelinedCall:
     ) -> None:
         self.headers = call.headers
         self.peer_names = call.peer_names
+        self.peer_address = call.peer_address
         self._call = call
         self._parse = method.parse
         self._context = context

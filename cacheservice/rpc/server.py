@@ -66,6 +66,10 @@ class Identity(Protocol):
     def peer_names(self) -> tuple[str, ...]:
         """The names in the caller's verified certificate (see `names_in`); empty without a certificate."""
 
+    @property
+    def peer_address(self) -> str:
+        """A text that tells the caller's connection from the others."""
+
 
 class Context(Identity, Protocol):
     """A call as its servicer sees it. The first four methods are those of grpc.aio.ServicerContext.

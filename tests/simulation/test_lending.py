@@ -11,7 +11,7 @@ import pytest
 
 from cacheservice.errors import OriginBusy
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
-from cacheservice.node.operations import TO_LOAD, Get, GetResult, Result, Set
+from cacheservice.node.operations import CLIENT_SHIFT, TO_LOAD, Get, GetResult, Result, Set
 from cacheservice.node.tasks import resolve
 from tests.simulation.fleet import Fleet
 from tests.simulation.marks import in_simulation
@@ -98,6 +98,66 @@ def test_nobody_is_refused_below_the_limit_and_nobody_exceeds_it(nodes: int, pre
             await asyncio.sleep(3)
             await below_and_above_the_limit(threads, 4)
         fleet.stop()
+
+    run(story())
+
+
+class Export:
+    """One client whose tasks wait for as long as it takes, so that the queue is always full."""
+
+    def __init__(self, world: World, client: int) -> None:
+        self._hosts = list(world.nodes.values())
+        self._lease = TO_LOAD | client << CLIENT_SHIFT
+        self._keys = (f"export{client}:{number}" for number in count())
+        self.loads = 0
+
+    async def work(self, tasks: int, seconds: float) -> None:
+        loop = asyncio.get_running_loop()
+        until = loop.time() + seconds
+
+        async def task(host: SimNode) -> None:
+            while loop.time() < until:
+                key, token = next(self._keys), None
+                while token is None and loop.time() < until:
+                    token = await self._lease_of(host, key)
+                if token is not None:
+                    self.loads += 1
+                    await asyncio.sleep(QUERY_SECONDS * (0.5 + self.loads % 11 / 10))
+                    await host.serve(Set(key, b"row", lease_token=token), 5_000)
+
+        hosts = [self._hosts[number % len(self._hosts)] for number in range(tasks)]
+        await asyncio.gather(*(host.spawn(task(host)) for host in hosts))
+
+    async def _lease_of(self, host: SimNode, key: str) -> bytes | None:
+        reads = [Get(key, lease=self._lease)]
+        first = host.node.coordinator.execute(reads, 60_000)
+        [found] = await host.node.waiting.wait_for_loads(reads, first, 1_000, 60_000)
+        return found.lease.token if isinstance(found, GetResult) and found.lease is not None else None
+
+
+@pytest.mark.parametrize("nodes", [1, 3, *in_simulation([8])])
+@pytest.mark.parametrize("seed", [1, *in_simulation(range(2, 6))])
+def test_clients_share_the_permits(seed: int, nodes: int) -> None:
+    async def story() -> None:
+        world = World(seed, nodes, namespaces=LIMITED)
+        await world.until_whole(30)
+        export, threads = Export(world, 1), Threads(world, seed)
+
+        async def beside_the_export(number: int) -> None:
+            await asyncio.sleep(1.5)
+            await threads.work(number, 3)
+
+        await asyncio.gather(export.work(4 * LIMIT, 5), beside_the_export(1))
+        assert threads.refused == 0 < threads.loads
+        assert export.loads > 0.7 * LIMIT * 5 / QUERY_SECONDS
+
+        await asyncio.gather(export.work(4 * LIMIT, 5), beside_the_export(4 * LIMIT))
+        assert threads.refused > threads.loads  # Their own overload does not park the threads.
+
+        large, small = Export(world, 2), Export(world, 3)
+        await asyncio.gather(large.work(10 * LIMIT, 6), small.work(2 * LIMIT, 6))
+        assert small.loads > large.loads / 2
+        world.stop()
 
     run(story())
 

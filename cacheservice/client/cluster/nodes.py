@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from math import inf
@@ -35,7 +36,7 @@ from cacheservice.telemetry.otel import sdk
 from cacheservice.util.address import endpoint
 from cacheservice.util.certificates import Certificates
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
-from cacheservice.wire.status import CLUSTER_HEADER, from_call
+from cacheservice.wire.status import CLIENT_HEADER, CLUSTER_HEADER, from_call
 
 MAX_REFUSALS = 3
 """Maximum number of extra rounds over all addresses when nodes refuse an operation as not ready."""
@@ -88,6 +89,8 @@ class Nodes:
         """The latest arguments of `set_members`."""
         self._cluster_header = b""
         """The header with the expected cluster id, so that nodes of other clusters refuse calls."""
+        self._client_header = 0, b""
+        """The id of a process, and the header with this client's name there. A fork is another client."""
         self._turn = 0
         self._closing: set[asyncio.Task[None]] = set()
         self.is_closed = False
@@ -98,7 +101,11 @@ class Nodes:
         return bool(self._stubs)
 
     def _headers_for(self, address: str) -> bytes:
-        return self._cluster_header if address in self._member_addresses else b""
+        process, header = self._client_header
+        if process != os.getpid():
+            header = encode_headers([(CLIENT_HEADER, os.urandom(4).hex())])
+            self._client_header = os.getpid(), header
+        return header + self._cluster_header if address in self._member_addresses else header
 
     def set_members(self, members: Sequence[str], cluster_id: str = "") -> None:
         """Replaces the known nodes, and closes the channels to those that are gone.

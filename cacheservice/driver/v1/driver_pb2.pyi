@@ -260,6 +260,7 @@ class LeaseOptions(_message.Message):
     NEEDS_PERMIT_FIELD_NUMBER: _builtins.int
     WAITING_NODE_FIELD_NUMBER: _builtins.int
     WATCHES_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """How long to wait for another caller's load, 0 to 60,000 milliseconds. The call's deadline must allow for it. A
     node with too many waiting callers responds at once.
@@ -307,6 +308,8 @@ class LeaseOptions(_message.Message):
     """True: the caller only wants to store a value later if the key is unchanged. The lease expires at once, so nobody
     waits for it, and its token stores like that of any expired lease.
     """
+    client: _builtins.int
+    """Only between nodes: a hash that tells the caller's client from others, so that they share the permits fairly."""
     def __init__(
         self,
         *,
@@ -324,10 +327,11 @@ class LeaseOptions(_message.Message):
         needs_permit: _builtins.bool = ...,
         waiting_node: _builtins.str = ...,
         watches: _builtins.bool = ...,
+        client: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_wait", b"cannot_wait", "exclusive", b"exclusive", "joins_query", b"joins_query", "needs_permit", b"needs_permit", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms", "waiting_node", b"waiting_node", "watches", b"watches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_wait", b"cannot_wait", "client", b"client", "exclusive", b"exclusive", "joins_query", b"joins_query", "needs_permit", b"needs_permit", "query_id", b"query_id", "refresh_due", b"refresh_due", "short_first", b"short_first", "spares_origin", b"spares_origin", "tokenless", b"tokenless", "unbraked", b"unbraked", "verifies", b"verifies", "wait_ms", b"wait_ms", "waiting_node", b"waiting_node", "watches", b"watches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

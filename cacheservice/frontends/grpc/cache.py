@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.grpc.exchange import Exchange
-from cacheservice.frontends.grpc.unary import KeyServicer, caller_of
+from cacheservice.frontends.grpc.unary import KeyServicer, caller_of, client_of
 from cacheservice.rpc.server import Context, Pipeline, PipelineContext, time_left_ms
 from cacheservice.server.codecs import decode, encode
 from cacheservice.server.gateway import (
@@ -59,6 +59,7 @@ class CacheServicer(KeyServicer):
     async def BatchGet(self, request: driver_pb2.BatchGetRequest, context: Context) -> Any:
         nearest = decode.is_nearest(request.read_preference)
         lease, wait_ms = decode.wanted_lease(request), decode.lease_wait_ms(request)
+        lease = self._gateway.for_client(lease, client_of(context))
         if lease and not request.lease.query_id:
             lease = as_one_query(lease)
         results = await self._execute_batch(

@@ -29,6 +29,7 @@ from cacheservice.server.gateway import (
 )
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.flat import read_only_key
+from cacheservice.wire.status import CLIENT_HEADER
 
 Encode: TypeAlias = Callable[[Any], Any]
 """Builds a response from an operation's result."""
@@ -43,6 +44,11 @@ def caller_of(gateway: Gateway, call: Identity) -> Caller:
     return gateway.authenticate(
         call.peer_names, headers.get("authorization", ""), headers.get("user-agent", "")
     )
+
+
+def client_of(call: Identity) -> str:
+    """Returns the name under which the sender of a call shares permits with others."""
+    return call.headers.get(CLIENT_HEADER) or call.peer_address
 
 
 def execute_one(
@@ -102,7 +108,10 @@ class KeyServicer:
             decode.key_(request.key)
             return execute_one(self._gateway, context, request, _ENCODE_GET)
         read = decode.get(request)
-        wait_ms = decode.lease_wait_ms(request) if read.lease else 0
+        wait_ms = 0
+        if read.lease:
+            wait_ms = decode.lease_wait_ms(request)
+            read.lease = self._gateway.for_client(read.lease, client_of(context))
         return execute_one(self._gateway, context, read, _ENCODE_GET, wait_ms)
 
     def GetOrLease(self, request: Any, context: Context) -> Any:
@@ -111,6 +120,8 @@ class KeyServicer:
             decode.key_(request.key)
         else:
             request = decode.get_or_lease(request, gateway.origin_of)
+        if gateway.has_permits:
+            request.lease = gateway.for_client(request.lease, client_of(context))
         results = gateway.get_or_lease(caller_of(gateway, context), request, time_left_ms(context))
         return _now_or_later(results, _ENCODE_GET_OR_LEASE)
 

@@ -112,6 +112,9 @@ class StampedeGuard:
         self, connection: Connection, keys: list[str], wanted: int, wait_ms: int = 0
     ) -> list[Result]:
         """Reads with leases, and with a ticket, so that statistics do not count the misses again."""
+        peer = connection.transport.get_extra_info("peername")
+        # A program has a pool of connections, so its host stands for it.
+        wanted = self._gateway.for_client(wanted, peer[0] if isinstance(peer, tuple) else "")
         leases = self._as_queries(connection, keys, wanted) if len(keys) > 1 else [wanted]
         reads = [Get(key, lease=lease, ticket=BLANK_TICKET) for key, lease in zip(keys, leases, strict=True)]
         timeout_ms = self._gateway.default_timeout_ms + wait_ms

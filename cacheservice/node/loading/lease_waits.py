@@ -20,6 +20,7 @@ from cacheservice.node.loading.waiting_nodes import key_hash
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.operations import (
     BLANK_TICKET,
+    CLIENT_SHIFT,
     JOINS_QUERY,
     NEEDS_NO_PERMIT,
     QUERY_SHIFT,
@@ -320,7 +321,7 @@ def _pause_after(result: Result | None, usual_ms: float) -> float:
 
 
 def _name_of(read: Get) -> tuple[str, int, int, bool]:
-    return read.key, read.ticket, read.lease % (1 << QUERY_SHIFT), read.in_loader
+    return read.key, read.ticket, read.lease % (1 << CLIENT_SHIFT), read.in_loader
 
 
 def _goes_on(read: Get, result: Result | None) -> bool:

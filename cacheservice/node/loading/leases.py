@@ -45,6 +45,7 @@ from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import (
     BLANK_TICKET,
     CANNOT_WAIT,
+    CLIENT_BITS,
     EXCLUSIVE,
     JOINS_QUERY,
     NEEDS_NO_PERMIT,
@@ -325,7 +326,9 @@ class Leases:
         origin, began = self.origins.of(key), load.began / 1_000
         load.is_tokenless = wanted & TOKENLESS > 0
         if not wanted & _WITHOUT_PERMIT:
-            load.permit = origin.begin(key, load.token, wanted >> QUERY_SHIFT, began, lease_ms / 1_000)
+            load.permit = origin.begin(
+                key, load.token, wanted >> QUERY_SHIFT, wanted & CLIENT_BITS, began, lease_ms / 1_000
+            )
         origin.rule.leave_queue(key)
         if load.is_tokenless:
             origin.expect_write(load.token, began + self._namespaces.of(key).load_wait_ms / 1_000)
@@ -370,7 +373,7 @@ class Leases:
             return at_limit if origin.rule.is_backed_up(seconds) else None
         if len(held.running(now)) > origin.limit() / 2:
             return LoadFailure(NOT_WRITTEN, MIN_RETRY_MS, may_wait=True)
-        if has_entry or not origin.admits(wanted >> QUERY_SHIFT, seconds):
+        if has_entry or not origin.admits(wanted >> QUERY_SHIFT, wanted & CLIENT_BITS, seconds):
             return at_limit
         load = self._begin_load(key, held, 0, wanted, policy.lease_ms, BLANK_TICKET, now)
         return Lease(load.token, policy.lease_ms)
@@ -380,12 +383,12 @@ class Leases:
     ) -> LoadFailure | None:
         """Returns why a load has to wait; or else counts it towards `limit`."""
         query, since = wanted >> QUERY_SHIFT, self._delayed.rows.get(key, (now, now))[0]
-        origin, seconds = self.origins.of(key), now / 1_000
-        if not (wanted & _WITHOUT_PERMIT or origin.admits(query, seconds)):
+        origin, client, seconds = self.origins.of(key), wanted & CLIENT_BITS, now / 1_000
+        if not (wanted & _WITHOUT_PERMIT or origin.admits(query, client, seconds)):
             pause_ms = min(MIN_RETRY_MS + now - since, MAX_RETRY_MS)
             # A caller that gets an old value does not queue.
             is_new = not has_entry and (not ticket or key not in self._delayed.rows)
-            is_backed_up = origin.enqueue(key, query, is_new, seconds)
+            is_backed_up = origin.enqueue(key, query, client, is_new, seconds)
             retry_ms = self._random.randint(pause_ms // 2, pause_ms)
             failure = LoadFailure(AT_LIMIT, retry_ms, True, is_backed_up)
         elif limit is not None and not wanted & JOINS_QUERY and (wait_ms := limit.wait_ms(now, query)):
@@ -493,12 +496,12 @@ class Leases:
             result.lease, result.ticket = Lease(load.token, lease_ms), ticket
         return result
 
-    def add_waiter(self, key: str, node_id: str, failure: LoadFailure | None) -> None:
-        """Has the node told when a load of the key ends, or when a permit is free after this `failure`."""
-        name = key_hash(key)
-        self.waiting_nodes.add(name, node_id)
+    def add_waiter(self, read: Get, failure: LoadFailure | None) -> None:
+        """Has its node told when a load of the key ends, or when a permit is free after this `failure`."""
+        name = key_hash(read.key)
+        self.waiting_nodes.add(name, read.waiting_node)
         if failure is not None and failure.error == AT_LIMIT:
-            self.origins.of(key).sleep(name, self._clock.now_ms() / 1_000)
+            self.origins.of(read.key).sleep(name, read.lease & CLIENT_BITS, self._clock.now_ms() / 1_000)
 
     def next_change_ms(self, key: str) -> int:
         """Returns the time until one of the key's loads expires or is overdue; 0 if none is running."""

@@ -139,7 +139,7 @@ class Loading:
         """
         result = self._poll(read, has_entry, found, now)
         if read.waiting_node and result.is_awaited:
-            self._leases.add_waiter(read.key, read.waiting_node, result.load_failure)
+            self._leases.add_waiter(read, result.load_failure)
         return result
 
     def shared_bytes(self, read: Get) -> int:

@@ -2,6 +2,9 @@
 
 With other members, it borrows them (permits.py). Alone, or while the lender is silent, it has a fixed share
 of the limit, under the rule in cacheservice/origin.py.
+
+Clients share this node's permits as nodes share the lender's: a free one is for the waiting client that holds
+the fewest. A client is a number, from `Get.lease`.
 """
 
 from __future__ import annotations
@@ -45,6 +48,14 @@ class OriginFigures(NamedTuple):
     suggested: float
 
 
+class _Waiter:
+    """The callers of one key that wait for a permit."""
+
+    def __init__(self, client: int, since: float) -> None:
+        self.client = client
+        self.since = since
+
+
 class NodeOrigin:
     """An origin as a primary sees it.
 
@@ -73,10 +84,12 @@ class NodeOrigin:
         self._wish = False
         """Whether a permit was lacking for a caller that has not waited, such as one that would refresh."""
         self._waiting_nodes = waiting_nodes
-        self._sleepers: dict[int, float] = {}
+        self._sleepers: dict[int, _Waiter] = {}
         """By its hash, each key whose callers wait for a permit, and when one has last asked."""
-        self._woken: dict[int, float] = {}
+        self._woken: dict[int, _Waiter] = {}
         """Likewise the keys whose callers have been told of a permit, and when."""
+        self._last_client = 0
+        """The client that has got the latest permit."""
         self._queries: dict[int, bytes] = {}
         """By the id of a query for several keys, the name of its permit."""
         self._admitted: dict[int, None] = {}
@@ -92,11 +105,34 @@ class NodeOrigin:
 
     # Admitting
 
-    def admits(self, query: int, now: float) -> bool:
+    def admits(self, query: int, client: int, now: float) -> bool:
         """Whether a key may be loaded. `query` is the id that the keys of one query share, or 0."""
-        if self.has_admitted(query) or self.spare(now) > 0:
+        if self.has_admitted(query):
             return True
-        return (self._borrower is None or self.is_lender_silent) and self.rule.admits(now)
+        if self.stated_limit == 0:
+            return self.rule.admits(now)
+        free = self._free(now)
+        return free > len(self._woken) or (free > 0 and free > self._kept_from(client, now))
+
+    def _free(self, now: float) -> int:
+        """Returns the number of loads that may begin, under a stated limit."""
+        free = self.spare(now)
+        if (self._borrower is None or self.is_lender_silent) and self.rule.admits(now):
+            return max(free, ceil(self.rule.share) - self.rule.running(now))
+        return free
+
+    def _kept_from(self, client: int, now: float) -> int:
+        """Returns the number of free permits that are kept for woken clients with fewer than this one."""
+        held = self._held()
+        woken = [each for each in self._woken.values() if now < each.since + WAKING_SECONDS]
+        return len([each for each in woken if held.get(each.client, 0) < held.get(client, 0)])
+
+    def _held(self) -> dict[int, int]:
+        """Returns the number of permits by client."""
+        held: dict[int, int] = {}
+        for permit in self.rule.permits.values():
+            held[permit.client] = held.get(permit.client, 0) + 1
+        return held
 
     def has_admitted(self, query: int) -> bool:
         return query in self._admitted
@@ -123,9 +159,9 @@ class NodeOrigin:
         ):
             self._make_wish()
             return False
-        return self.admits(0, now) and 2 * self.rule.running(now) < self.limit()
+        return self.admits(0, 0, now) and 2 * self.rule.running(now) < self.limit()
 
-    def enqueue(self, key: str, query: int, is_new: bool, now: float) -> bool:
+    def enqueue(self, key: str, query: int, client: int, is_new: bool, now: float) -> bool:
         """Like `Origin.enqueue`. A query is one caller."""
         self._make_wish()
         if not query or query != self._queued_query or key == self._queued_key:
@@ -133,15 +169,32 @@ class NodeOrigin:
             self._queued_query, self._is_backed_up = query, self.rule.enqueue(key, is_new, now)
             if self._is_backed_up:
                 self._backed_up_at = now
-        return self._is_backed_up
+        return self._is_backed_up and not self._overtakes(client)
 
-    def begin(self, key: str, token: bytes, query: int, now: float, overdue_seconds: float) -> Permit | None:
+    def _overtakes(self, client: int) -> bool:
+        """Whether another client holds over half of the permits, and the queue is short without its callers.
+
+        If this node has no permit at the moment, its latest one counts.
+        """
+        held = self._held() or {self._last_client: 1}
+        total = sum(held.values())
+        for other, count in held.items():
+            if other != client and 2 * count > total and self.rule.share >= 1:
+                return (
+                    len([each for each in self._sleepers.values() if each.client != other]) < self.rule.share
+                )
+        return False
+
+    def begin(
+        self, key: str, token: bytes, query: int, client: int, now: float, overdue_seconds: float
+    ) -> Permit | None:
         """Gives an admitted load its permit. Returns None if its query has one."""
         if self.has_admitted(query):
             return None
         if query:
             self._admit(query)
         permit = self.rule.begin(token, key, now, overdue_seconds)
+        permit.client = self._last_client = client
         if self._borrower is not None:
             self._borrower.take()
             if query:
@@ -187,10 +240,10 @@ class NodeOrigin:
 
     # Waiting
 
-    def sleep(self, name: int, now: float) -> None:
-        """Notes that callers of the key with this hash wait. A permit wakes the last, which has most time."""
+    def sleep(self, name: int, client: int, now: float) -> None:
+        """Notes that callers of the key with this hash wait."""
         self.stop_sleeping(name)
-        self._sleepers[name] = now
+        self._sleepers[name] = _Waiter(client, now)
         if len(self._sleepers) > MAX_TRACKED:
             del self._sleepers[next(iter(self._sleepers))]
         self._changed()
@@ -201,17 +254,32 @@ class NodeOrigin:
 
     def _wake(self, now: float) -> None:
         """Wakes as many sleepers as there are permits for."""
-        for name in list(takewhile(lambda each: self._sleepers[each] + GONE_SECONDS <= now, self._sleepers)):
+        for name in list(
+            takewhile(lambda each: self._sleepers[each].since + GONE_SECONDS <= now, self._sleepers)
+        ):
             del self._sleepers[name]
-        for name in list(takewhile(lambda each: self._woken[each] + WAKING_SECONDS <= now, self._woken)):
+        for name in list(
+            takewhile(lambda each: self._woken[each].since + WAKING_SECONDS <= now, self._woken)
+        ):
             del self._woken[name]
-        free = self.spare(now)
-        if self._sleepers and (self._borrower is None or self.is_lender_silent) and self.rule.admits(now):
-            free = max(free, ceil(self.rule.share) - self.rule.running(now))
+        free = self._free(now) if self._sleepers else 0
         while self._sleepers and len(self._woken) < free:
-            name = self._sleepers.popitem()[0]
+            name = self._next_sleeper()
+            client = self._sleepers.pop(name).client
             if self._waiting_nodes.wake(name):
-                self._woken[name] = now
+                self._woken[name] = _Waiter(client, now)
+
+    def _next_sleeper(self) -> int:
+        """Returns a key of a client with the fewest permits: the last to have asked, which has most time."""
+        held = self._held()
+        for each in self._woken.values():
+            held[each.client] = held.get(each.client, 0) + 1
+        chosen, fewest = 0, -1
+        for name, each in self._sleepers.items():
+            count = held.get(each.client, 0)
+            if fewest < 0 or count <= fewest:
+                chosen, fewest = name, count
+        return chosen
 
     # Borrowing
 
@@ -236,7 +304,7 @@ class NodeOrigin:
         borrower, demand = self._borrower, self._demand(now)
         due = self.rule.next_end if self._watches_ends() else inf
         if self._woken:
-            due = min(due, next(iter(self._woken.values())) + WAKING_SECONDS)
+            due = min(due, next(iter(self._woken.values())).since + WAKING_SECONDS)
         if borrower is None:
             return due
         if self.is_lender_silent:

@@ -184,6 +184,10 @@ class ServedCall:
     def peer_names(self) -> tuple[str, ...]:
         return self._connection.peer_names
 
+    @property
+    def peer_address(self) -> str:
+        return self._connection.peer_address
+
     def reserve_response(self, size: int) -> None:
         if not self.stream.has_room_for(size):
             raise no_room()

@@ -74,6 +74,7 @@ class _Context:
     def __init__(self, stream: Stream) -> None:
         self.headers = stream.headers
         self.peer_names = stream.peer_names
+        self.peer_address = stream.peer_address
         self.send = stream.send
         self.has_room_for = stream.has_room_for
         self.is_behind: Callable[[], bool] = partial(stream.is_behind, 0)

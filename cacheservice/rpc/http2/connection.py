@@ -181,6 +181,10 @@ class Stream:
         return self._connection.peer_names
 
     @property
+    def peer_address(self) -> str:
+        return self._connection.peer_address
+
+    @property
     def is_blocked(self) -> bool:
         """Whether queued data has not been sent yet."""
         return self._unsent_bytes > 0 or self._connection.is_paused
@@ -797,6 +801,7 @@ class Connection(FrameReader):
         self.budget = ConnectionBudget(shared_budget or MemoryBudget(), is_bounded=accept is not None)
         self.peer_names: tuple[str, ...] = ()
         """Names in the certificate of the peer; empty if it has shown none."""
+        self.peer_address = ""
         self.is_paused = False
         """Whether the socket currently accepts no data; see `paused`."""
         self.is_going_away = False

@@ -208,6 +208,7 @@ class Http2Protocol(asyncio.Protocol):
         self.connection.begin()
         self._timer = self._loop.call_later(KEEPALIVE_SECONDS, self._keepalive)
         peer = self._transport.get_extra_info("peername")
+        self.connection.peer_address = str(peer)
         if isinstance(peer, tuple):
             self._expires_at += peer[1] % AGE_JITTER_SECONDS
         self._socket = self._transport.get_extra_info("socket")

@@ -10,6 +10,8 @@ from cacheservice.node.collections.stored import own_expiry, start_of
 from cacheservice.node.export.entries import EntryPage, entry_of
 from cacheservice.node.operations import (
     CANNOT_WAIT,
+    CLIENT_BITS,
+    CLIENT_SHIFT,
     EXCLUSIVE,
     JOINS_QUERY,
     NEEDS_NO_PERMIT,
@@ -446,6 +448,8 @@ def _fill_get_request(request: driver_pb2.GetRequest, operation: Get) -> None:
             request.lease.watches = True
         if operation.lease & JOINS_QUERY:
             request.lease.joins_query = True
+        if client := operation.lease & CLIENT_BITS:
+            request.lease.client = client >> CLIENT_SHIFT
         if query_id := operation.lease >> QUERY_SHIFT:
             request.lease.query_id = query_id
 

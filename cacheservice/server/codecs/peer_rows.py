@@ -91,7 +91,9 @@ def write_operations(operations: list[Operation], deadline_ms: int) -> bytes | N
     write_i64_le(out, deadline_ms)
     for each in operations:
         if isinstance(each, Get):
-            if not each.is_simple() or (each.known_version and each.known_version > _MAX_I64):
+            if each.lease > TO_LOAD or not each.is_simple():
+                return None
+            if each.known_version and each.known_version > _MAX_I64:
                 return None
             _begin_row(out, GET_OR_LEASE if each.lease else GET, each.key, each.known_version)
             if each.lease:

@@ -371,7 +371,9 @@ type LeaseOptions struct {
 	WaitingNode string `protobuf:"bytes,13,opt,name=waiting_node,json=waitingNode,proto3" json:"waiting_node,omitempty"`
 	// True: the caller only wants to store a value later if the key is unchanged. The lease expires at once, so nobody
 	// waits for it, and its token stores like that of any expired lease.
-	Watches       bool `protobuf:"varint,14,opt,name=watches,proto3" json:"watches,omitempty"`
+	Watches bool `protobuf:"varint,14,opt,name=watches,proto3" json:"watches,omitempty"`
+	// Only between nodes: a hash that tells the caller's client from others, so that they share the permits fairly.
+	Client        uint32 `protobuf:"varint,15,opt,name=client,proto3" json:"client,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -502,6 +504,13 @@ func (x *LeaseOptions) GetWatches() bool {
 		return x.Watches
 	}
 	return false
+}
+
+func (x *LeaseOptions) GetClient() uint32 {
+	if x != nil {
+		return x.Client
+	}
+	return 0
 }
 
 // Why no lease is granted yet: the key's last loads failed, or its origin is at a limit.
@@ -7163,7 +7172,7 @@ var File_cacheservice_driver_v1_driver_proto protoreflect.FileDescriptor
 
 const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\n" +
-	"#cacheservice/driver/v1/driver.proto\x12\x16cacheservice.driver.v1\x1a\x1bcacheservice/v1/cache.proto\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xbf\x03\n" +
+	"#cacheservice/driver/v1/driver.proto\x12\x16cacheservice.driver.v1\x1a\x1bcacheservice/v1/cache.proto\x1a!cacheservice/v1/collections.proto\x1a\x17google/rpc/status.proto\"\xd7\x03\n" +
 	"\fLeaseOptions\x12\x17\n" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12#\n" +
 	"\rspares_origin\x18\x02 \x01(\bR\fsparesOrigin\x12\x1f\n" +
@@ -7183,7 +7192,8 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"cannotWait\x12!\n" +
 	"\fneeds_permit\x18\f \x01(\bR\vneedsPermit\x12!\n" +
 	"\fwaiting_node\x18\r \x01(\tR\vwaitingNode\x12\x18\n" +
-	"\awatches\x18\x0e \x01(\bR\awatches\"\xc2\x01\n" +
+	"\awatches\x18\x0e \x01(\bR\awatches\x12\x16\n" +
+	"\x06client\x18\x0f \x01(\rR\x06client\"\xc2\x01\n" +
 	"\vLoadFailure\x12\x14\n" +
 	"\x05error\x18\x01 \x01(\tR\x05error\x12$\n" +
 	"\x0eretry_after_ms\x18\x02 \x01(\rR\fretryAfterMs\x12\x19\n" +

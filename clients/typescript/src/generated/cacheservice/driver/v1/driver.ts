@@ -133,6 +133,7 @@ export interface LeaseOptions {
   needsPermit: boolean;
   waitingNode: string;
   watches: boolean;
+  client: number;
 }
 
 export interface LoadFailure {
@@ -746,6 +747,7 @@ function createBaseLeaseOptions(): LeaseOptions {
     needsPermit: false,
     waitingNode: "",
     watches: false,
+    client: 0,
   };
 }
 
@@ -792,6 +794,9 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     }
     if (message.watches !== false) {
       writer.uint32(112).bool(message.watches);
+    }
+    if (message.client !== 0) {
+      writer.uint32(120).uint32(message.client);
     }
     return writer;
   },
@@ -921,6 +926,14 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
             message.watches = reader.bool();
             continue;
           }
+          case 15: {
+            if (tag !== 120) {
+              break;
+            }
+
+            message.client = reader.uint32();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -952,6 +965,7 @@ export const LeaseOptions: MessageFns<LeaseOptions> = {
     message.needsPermit = object.needsPermit ?? false;
     message.waitingNode = object.waitingNode ?? "";
     message.watches = object.watches ?? false;
+    message.client = object.client ?? 0;
     return message;
   },
 };
