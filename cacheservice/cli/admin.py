@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json as jsonlib
 import sys
 from collections.abc import AsyncIterator
 from datetime import datetime
@@ -191,7 +190,7 @@ def _print_change(
     time = datetime.now().astimezone()
     if json:
         change = {"time": time.isoformat(), "seen_by": seen_by, "before": was, **member, "state": now}
-        print(jsonlib.dumps(change, ensure_ascii=False), flush=True)
+        print_json(change, indent=None)
     else:
         why = f" ({member['reason']})" if after and member["reason"] else ""
         moment = time.strftime("%H:%M:%S.%f")[:-3]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json as jsonlib
 import os
 import sys
 from collections.abc import AsyncIterator, Sequence
@@ -440,7 +439,7 @@ def scan(
                     print("key\tbytes\tttl\tversion" + "\ttags" * tags + "\tvalue" * values)
                 content = await _content(client, entry, raw) if values else None
                 if json:
-                    print(jsonlib.dumps(_entry_json(entry, content), ensure_ascii=False))
+                    print_json(_entry_json(entry, content), indent=None, flush=False)
                 else:
                     print(_entry_line(entry, content, tags))
                 shown += 1
@@ -570,7 +569,7 @@ def _print_event(message: WatchResponse, json: bool) -> None:
     time = datetime.now().astimezone()
     event = _event_json(message)
     if json:
-        print(jsonlib.dumps({"time": time.isoformat(), **event}, ensure_ascii=False), flush=True)
+        print_json({"time": time.isoformat(), **event}, indent=None)
         return
     moment = time.strftime("%H:%M:%S.%f")[:-3]
     node = message.node or "all nodes"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import sys
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, Final, NoReturn, TypeVar
@@ -124,8 +125,14 @@ def pluralize(count: int, noun: str, plural: str = "") -> str:
     return f"{count:,} {noun if count == 1 else plural or f'{noun}s'}"
 
 
-def print_json(value: Any) -> None:
-    print(json.dumps(value, indent=2, ensure_ascii=False), flush=True)
+def print_json(value: Any, *, indent: int | None = 2, flush: bool = True) -> None:
+    text = json.dumps(value, indent=indent, ensure_ascii=False)
+    print(escape_controls(text) if sys.stdout.isatty() else text, flush=flush)
+
+
+def escape_controls(text: str) -> str:
+    """Escapes what a terminal would execute or hide, except line feeds, as JSON does."""
+    return re.sub(r"[^\n -~]", lambda found: printable(found[0]).strip('"'), text)
 
 
 def printable(text: str) -> str:

@@ -23,6 +23,7 @@ from cacheservice.cli.output import (
     DEFAULT_TARGET,
     Target,
     describe_error,
+    escape_controls,
     fail,
     pluralize,
     printable,
@@ -156,7 +157,10 @@ def _print(engine: QueryEngine, query: str, output: Output) -> None:
             path.touch()
             result = engine.run(query, fetch=partial(to_file, path, output))
             with path.open("rb") as file:
-                shutil.copyfileobj(file, sys.stdout.buffer)
+                if sys.stdout.isatty():
+                    sys.stdout.writelines(escape_controls(line.decode()) for line in file)
+                else:
+                    shutil.copyfileobj(file, sys.stdout.buffer)
             sys.stdout.flush()
     _warn(result.report)
 

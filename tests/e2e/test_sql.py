@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import os
 import pickle
@@ -13,6 +14,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import redirect_stdout
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -468,3 +470,60 @@ def test_after_the_only_target_is_lost_with_its_entries(monkeypatch: pytest.Monk
             with client, pytest.raises(EntriesLost):
                 list(export)
         assert 0 < len(cache.table("p:", kind="entries", partial=True).read()) < 200
+
+
+@pytest.mark.parametrize(
+    ("query", "parameters"),
+    [
+        ("FROM t WHERE price = 20", ()),
+        ("FROM t WHERE price IN (20, 21)", ()),
+        ("FROM t WHERE price <> 20.0", ()),
+        ("FROM t WHERE 'é?' <> key AND price = ?", (20,)),
+        ("FROM t WHERE price = $price", {"price": 20}),
+        ("FROM t WHERE (item->'price') >= 20", ()),
+        ("FROM t WHERE (item->>'price')::VARCHAR = 20", ()),
+        ("FROM t WHERE amount = '19.99'", ()),
+        ("FROM t a JOIN t b ON a.price = b.amount", ()),
+        ("FROM t JOIN 'FOLDER/prices.csv' USING (price)", ()),
+        ("CREATE VIEW v AS FROM t WHERE price = 20; FROM v", ()),
+        ("CREATE TABLE c AS FROM t WHERE price = 20; FROM c", ()),
+    ],
+)
+def test_text_is_not_rounded_for_a_comparison(
+    cache: SyncClient, tmp_path: Path, query: str, parameters: Any
+) -> None:
+    (tmp_path / "prices.csv").write_text("price\n20\n")
+    table = cache.table(stored(cache, b'{"price": "19.99", "item": {"price": 19.99}, "amount": 20}'))
+    with pytest.raises(InvalidArgument, match="would be rounded"):
+        cache.sql(query.replace("FOLDER", str(tmp_path)), parameters, tables={"t": table})
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "FROM t WHERE price::DOUBLE < 20 AND price = '19.99' AND amount = '20'",
+        "FROM t WHERE 'é' <> key AND price::INTEGER = 20 AND TRY_CAST(price AS DECIMAL(4,2)) = 19.99",
+        "CREATE VIEW v AS FROM t WHERE price::INTEGER = 20; FROM v",
+    ],
+)
+def test_a_cast_that_is_spelt_out_is_made(cache: SyncClient, query: str) -> None:
+    table = cache.table(stored(cache, b'{"price": "19.99", "amount": 20}'))
+    assert len(cache.sql(query, tables={"t": table}).rows()) == 1
+
+
+@pytest.mark.parametrize(
+    "command", [["scan", "--json", "--prefix"], ["sql", "--format", "csv"], ["sql", "--format", "json"]]
+)
+def test_a_terminal_gets_no_control_characters(
+    node: ProcessCluster, cache: SyncClient, command: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prefix = stored(cache)
+    cache.set(f"{prefix}é\x1b[31m\x9b31m", b"1")
+    last = prefix if command[0] == "scan" else f"SELECT key FROM entries WHERE key LIKE '{prefix}%'"
+    arguments = [*command, last, "--target", node.addresses[0]]
+    assert "\x9b31m" in CliRunner().invoke(app, arguments).stdout
+    terminal = io.StringIO()
+    monkeypatch.setattr(terminal, "isatty", lambda: True)
+    with redirect_stdout(terminal):
+        app(arguments, standalone_mode=False)
+    assert "é\\u001b[31m\\u009b31m" in terminal.getvalue().replace("001B", "001b")

@@ -15,11 +15,10 @@ import pyarrow as pa
 from duckdb._sources import ArrowScanSource
 
 from cacheservice.client.sql.fetching import Fetch, all_rows
+from cacheservice.client.sql.rounding import Parameters, refuse_rounding
 from cacheservice.client.sql.source import Reading, Report
 from cacheservice.client.sql.table import Table
 from cacheservice.errors import InvalidArgument, ResourceExhausted
-
-Parameters = Sequence[Any] | Mapping[str, Any]
 
 _VIEWS = "SELECT lower(view_name), sql FROM duckdb_views() WHERE NOT internal AND view_name NOT LIKE '%:'"
 _OPEN_COMMENT = re.compile(rb"(?s)/\*(?!.*\*/)")
@@ -58,6 +57,8 @@ class QueryEngine:
         self._tables |= {name.lower(): each for name, each in (tables or {}).items()}
         self._reading = Reading()
         self._may_have_views = False
+        self._definitions: list[str] = []
+        """The statements that may have created views or macros."""
         self._folder = TemporaryDirectory(prefix="cacheservice-sql-")
         self._database = duckdb.connect(config={"temp_directory": self._folder.name})
         self._database.execute("SET python_enable_replacements = false; SET enable_progress_bar = false")
@@ -114,8 +115,13 @@ class QueryEngine:
         database, reading = self._database, self._reading
         tables: list[Table] = []
         try:
-            tables = self._register(query)
-            relation = database.sql(query, params=parameters or None)
+            registered = self._register(query)
+            tables = [each.obj for each in registered.values() if isinstance(each, _Scans)]
+            statements, rest = split_statements(query)
+            *leading, last = [*statements, rest] if rest else statements or [query]
+            for statement in leading:
+                database.execute(self._checked(statement, (), registered))
+            relation = database.sql(self._checked(last, parameters, registered), params=parameters or None)
             return Result(pa.table({}) if relation is None else fetch(relation), reading.report)
         except (duckdb.Error, pa.ArrowException, OSError) as error:
             if reading.error is not None:
@@ -130,22 +136,28 @@ class QueryEngine:
         finally:
             reading.stop()
 
-    def _register(self, query: str) -> list[Table]:
+    def _checked(self, statement: str, parameters: Parameters, tables: Mapping[str, object]) -> str:
+        refuse_rounding(self._database, statement, parameters, tables, self._definitions)
+        if {"view", "macro", "function"} & set(map(str.lower, _identifiers(statement))):
+            self._definitions.append(statement)
+        return statement
+
+    def _register(self, query: str) -> dict[str, object]:
         """Registers and returns the tables that the query mentions. Others need no inference."""
-        tables = []
+        tables: dict[str, object] = {}
         prefixes: dict[str, str] = {}
         for name in dict.fromkeys(self._mentioned(query)):
-            table = self._tables.get(name.lower())
+            table: object = self._tables.get(name.lower())
             if table is None and name.endswith(":"):
                 if (other := prefixes.setdefault(name.lower(), name)) != name:
                     raise InvalidArgument(f"SQL ignores case: give {name!r} and {other!r} names of their own")
                 table = self._table_for(name)
             if isinstance(table, Table):
-                tables.append(table)
                 table.infer(self._reading)
-                self._database.register(name, _Scans(table, lambda: self._reading))
-            elif table is not None:
+                table = _Scans(table, lambda: self._reading)
+            if table is not None:
                 self._database.register(name, table)
+                tables[name] = table
         return tables
 
     def _mentioned(self, query: str) -> Iterator[str]:
