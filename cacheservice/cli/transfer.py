@@ -9,7 +9,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple, Protocol
@@ -37,9 +37,18 @@ from cacheservice.cli.output import (
 from cacheservice.cli.tables import print_table
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
+from cacheservice.errors import CacheServiceError, PermissionDenied
+from cacheservice.keys import DATABASE_MARK, DATABASES
 from cacheservice.tools.importers.addresses import redis_address
 from cacheservice.tools.importers.arrivals import Arrivals
 from cacheservice.tools.importers.copier import Copier
+from cacheservice.tools.importers.copy_history import (
+    HISTORY_KEY,
+    CompleteCopy,
+    add_to_history,
+    nodes_of,
+    read_history,
+)
 from cacheservice.tools.importers.importer import Importer, ResumeFile, batch_keys
 from cacheservice.tools.importers.key_rules import KeyRules
 from cacheservice.tools.importers.source import KeyFilter, Position, ReportingSource, SourceFailed
@@ -118,6 +127,8 @@ def import_(
     rules = key_rules(match, rename)
     name, opened, database = _open_source(source, rules.selects, batch_keys(rate), database)
     try:
+        if database and not rename:
+            fail(_ask_for_map(database), code=2)
         run(fetch_topology(target))
         file = None if resume is None else ResumeFile(resume, [name, database or 0, match, rename, overwrite])
         position, tally = load_checkpoint(file)
@@ -176,6 +187,14 @@ def import_(
     warn(warnings)
     if problems:
         fail("\nerror: ".join(problems))
+
+
+def _ask_for_map(database: int) -> str:
+    same = f"--map '*={DATABASE_MARK}{database}:*' keeps them in database {database}, and "
+    return (
+        f"say where the keys of database {database} go: {same if database < DATABASES else ''}"
+        "--map '*=*' puts them into database 0, which gRPC clients use too"
+    )
 
 
 def warn(warnings: Sequence[str]) -> None:
@@ -272,18 +291,26 @@ def copy(
     all_namespaces: Annotated[
         bool, typer.Option("--all-namespaces", help="Also copy journaled, strict and noeviction namespaces.")
     ] = False,
+    full: Annotated[
+        bool, typer.Option("--full", help="Copy everything again, also keys that the target has deleted.")
+    ] = False,
     rate: Annotated[int | None, RATE_OPTION] = None,
     resume: ResumeOption = None,
     json: Json = False,
 ) -> None:
     """Copy entries with their times to live and tags to another cluster, while both are in use.
 
-    A newer entry in the target is kept. Journaled, strict and noeviction namespaces are skipped unless
-    --prefix names one. The exit code is 1 if entries may be missing, or if it was stopped. Entries that the
-    target has evicted again are a warning, except in those namespaces.
+    A newer entry in the target is kept. A repeated copy takes only what was written since the last complete
+    one began. Journaled, strict and noeviction namespaces are skipped unless --prefix names one. The exit
+    code is 1 if entries may be missing, or if it was stopped. Entries that the target has evicted again are
+    a warning, except in those namespaces.
     """
     sources, targets = split_targets(source, "--from"), split_targets(target, "--to")
-    file = None if resume is None else ResumeFile(resume, [source, target, prefix, all_namespaces])
+    file = (
+        None
+        if resume is None
+        else ResumeFile(resume, [source, target, prefix, all_namespaces] + ["full"] * full)
+    )
     position, tally = load_checkpoint(file)
 
     async def work(arrivals: Arrivals) -> tuple[Copier, Verdict]:
@@ -292,6 +319,7 @@ def copy(
             open_client(targets, timeout=_CLIENT_TIMEOUT_SECONDS) as new,
         ):
             await _check_distinct_clusters(old, new)
+            nodes = nodes_of(await old.nodes.topology())
             copier = Copier(
                 old,
                 new,
@@ -301,6 +329,7 @@ def copy(
                 rate=rate,
                 all_namespaces=all_namespaces,
                 arrivals=arrivals,
+                earlier=[] if full else await _earlier_copies(new, nodes),
             )
             total = None if prefix else await _estimate_entries(old)
 
@@ -309,7 +338,16 @@ def copy(
 
             evictions = await EvictionCheck.begin(new, arrivals)
             await run_transfer("copy", copier, file, done, show=not json)
-            return copier, await evictions.end(copier.is_retained, lambda: not copier.is_complete)
+            verdict = await evictions.end(copier.is_retained, lambda: not copier.is_complete)
+            if copier.unreachable or copier.tally.left_out_count:
+                verdict.problems.append("entries may be missing: run it again")
+            if copier.is_complete and not verdict.problems:
+                try:
+                    await add_to_history(new, CompleteCopy(nodes, prefix, all_namespaces, copier.began))
+                except CacheServiceError as error:
+                    risk = "so another copy would bring back keys that the target deletes"
+                    verdict.warnings.append(f"{HISTORY_KEY} could not be written, {risk}: {error.message}")
+            return copier, verdict
 
     started_at = time.monotonic()
     with closing(_open_arrivals(file, position)) as arrivals:
@@ -320,10 +358,14 @@ def copy(
         fail(STOPPED_MESSAGE)
     if file is not None:
         file.remove()
-    if copier.unreachable or copier.tally.left_out_count:
-        verdict.problems.append("entries may be missing: run it again")
     if verdict.problems:
         fail("\nerror: ".join(verdict.problems))
+
+
+async def _earlier_copies(target: Client, nodes: Sequence[int]) -> list[CompleteCopy]:
+    with suppress(PermissionDenied):  # The copy ends with a warning, since it cannot be recorded either.
+        return [each for each in await read_history(target) if each.is_from(nodes)]
+    return []
 
 
 async def _check_distinct_clusters(old: Client, new: Client) -> None:
@@ -352,16 +394,23 @@ async def _estimate_entries(client: Client) -> int | None:
 
 def _print_copied(copier: Copier, seconds: float, as_json: bool) -> None:
     tally = copier.tally
+    since = None if copier.since is None else round(time.monotonic() - copier.since)
     if as_json:
         missing = {reason: asdict(named) for reason, named in tally.left_out.items()}
         counts = {"copied": tally.imported, "kept": tally.kept, "missing": missing}
         skipped = {"skipped": tally.not_selected, "skipped_namespaces": sorted(copier.skipped)}
-        print_json({**counts, **skipped, "unreachable": copier.unreachable, "seconds": round(seconds, 3)})
+        times = {"seconds": round(seconds, 3), "since_seconds": since}
+        print_json({**counts, **skipped, "unreachable": copier.unreachable, **times})
     else:
         print(
             f"copied {pluralize(tally.imported, 'entry', 'entries')} in {seconds:.1f} s,"
             f" {tally.kept:,} were up to date"
         )
+        if since is not None:
+            print(
+                f"took only what was written since the last complete copy began, {since:,} s ago;"
+                " --full copies everything again"
+            )
     if tally.not_selected:
         names = ", ".join(printable(name) or "keys without one" for name in sorted(copier.skipped))
         print(

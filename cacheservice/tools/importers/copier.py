@@ -8,13 +8,15 @@ If both clusters have a key, the younger entry wins; versions of different clust
 two ages are not read at the same instant, so the source is checked again shortly afterwards, and changed
 entries are copied again.
 
-A key that the target has deleted looks like one that was never copied, so a finished job would come back.
-Journaled, strict and noeviction namespaces of either cluster are therefore skipped, unless they are named.
+A key that the target has deleted looks like one that was never copied. So entries that are older than an
+earlier complete copy are passed over (copy_history.py). A finished job must not come back even after an
+incomplete one, so journaled, strict and noeviction namespaces of either cluster are skipped unless named.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
@@ -29,6 +31,7 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, ResourceExhausted, WrongKind
 from cacheservice.keys import namespace_of
 from cacheservice.tools.importers.arrivals import Arrival, Arrivals, arrival
+from cacheservice.tools.importers.copy_history import HISTORY_KEY, CompleteCopy
 from cacheservice.tools.importers.retries import RETRIED, call_with_retries
 from cacheservice.tools.importers.source import Position
 from cacheservice.tools.importers.tally import KeyTally, reason_of
@@ -50,7 +53,7 @@ MAX_CHECKS = 5
 MAX_SKIPPED_NAMES = 100
 
 _MIN_TTL_SECONDS = 0.001
-_TOKEN = "page_token"
+_TOKEN, _BEGAN = "page_token", "began"
 _COPIED, _KEPT = "copied", "kept"
 _LOADED_ELSEWHERE = "a program was loading the value"
 
@@ -80,6 +83,8 @@ class _Page:
     """Position of the next page; empty at the end."""
     keys: dict[str, None]
     """The page's keys, as an ordered set in scan order."""
+    settled: set[str]
+    """Those of them that have not been written since a complete copy of them began."""
     copies: dict[str, _CopiedEntry] = field(default_factory=dict)
 
     def needs_copy(self, entry: driver_pb2.EntryInfo) -> bool:
@@ -118,9 +123,17 @@ class Copier:
         rate: float | None = None,
         all_namespaces: bool = False,
         arrivals: Arrivals | None = None,
+        earlier: Sequence[CompleteCopy] = (),
     ) -> None:
-        """`start` and `tally` resume an interrupted copy. `rate` limits the entries per second."""
-        self.position = start or {_TOKEN: ""}
+        """`start` and `tally` resume an interrupted copy. `rate` limits the entries per second.
+
+        `earlier` are complete copies from the same source. What they have covered counts as kept.
+        """
+        self.position = start or {_TOKEN: "", _BEGAN: time.time()}
+        self.began = time.monotonic() - (time.time() - self.position.get(_BEGAN, 0.0))
+        """When the copy began, also if it was resumed since, by time.monotonic."""
+        self.since: float | None = None
+        """When the latest earlier copy began whose entries this run has passed over, by time.monotonic."""
         self.tally = tally or KeyTally()
         self.unreachable: tuple[str, ...] = ()
         """Unreachable nodes of the source, whose entries may be missing from the copy."""
@@ -133,6 +146,7 @@ class Copier:
         self._prefix = prefix
         self._all_namespaces = all_namespaces
         self._arrivals = arrivals
+        self._earlier = earlier
         self._retained: list[KeySet] = []
         self._pacer = Pacer(rate)
         self._page_entries = batch_size(rate, MAX_PAGE_ENTRIES)
@@ -158,7 +172,7 @@ class Copier:
                 await self._run(on_page)
                 return
             except _PositionLost:
-                self.position = {_TOKEN: ""}
+                self.position = self.position | {_TOKEN: ""}
             finally:
                 tasks = [task for _, task in self._in_flight]
                 self._in_flight.clear()
@@ -189,18 +203,39 @@ class Copier:
         count = sum(size <= MAX_PAGE_BYTES for _, size in zip(listed.entries, sizes, strict=False))
         if count < len(listed.entries):
             listed = await self._list(position, count)
-        return _Page(position, listed.next_page_token, dict.fromkeys(entry.key for entry in listed.entries))
+        now = time.monotonic()
+        ages = {entry.key: entry.age_seconds for entry in listed.entries if entry.key != HISTORY_KEY}
+        settled = set()
+        for key, age in ages.items() if self._earlier else ():
+            if now - age < (began := self._last_copied(key)) and not self._skips(key):
+                settled.add(key)
+                self.since = began if self.since is None else max(self.since, began)
+        return _Page(position, listed.next_page_token, dict.fromkeys(ages), settled)
+
+    def _last_copied(self, key: str) -> float:
+        """Returns when the last complete copy began that has selected the key."""
+        return max(
+            (
+                each.began
+                for each in self._earlier
+                if key.startswith(each.prefix) and not self._is_spared(key, each.prefix, each.all_namespaces)
+            ),
+            default=-math.inf,
+        )
 
     def is_retained(self, key: str) -> bool:
         """Whether the key's namespace is journaled, strict or noeviction in either cluster."""
         return any(is_among(key, each) for each in self._retained)
 
     def _skips(self, key: str) -> bool:
-        is_named = bool(self._prefix) and namespace_of(f"{self._prefix}:") == namespace_of(key)
-        return not (is_named or self._all_namespaces) and self.is_retained(key)
+        return self._is_spared(key, self._prefix, self._all_namespaces)
+
+    def _is_spared(self, key: str, prefix: str, all_namespaces: bool) -> bool:
+        is_named = bool(prefix) and namespace_of(f"{prefix}:") == namespace_of(key)
+        return not (is_named or all_namespaces) and self.is_retained(key)
 
     async def _copy_page(self, page: _Page) -> None:
-        left = selected = [key for key in page.keys if not self._skips(key)]
+        left = selected = [key for key in page.keys if not (key in page.settled or self._skips(key))]
         for check in range(MAX_CHECKS + 1):
             if not left:
                 return
@@ -371,6 +406,7 @@ class Copier:
             self.tally.not_selected += 1
             if len(self.skipped) < MAX_SKIPPED_NAMES:
                 self.skipped.add(namespace_of(key))
+        self.tally.kept += len(page.settled)
         for key, copy in page.copies.items():
             if copy.outcome == _COPIED:
                 self.tally.imported += 1
@@ -381,7 +417,7 @@ class Copier:
         if self._arrivals is not None:
             there = [copy for copy in page.copies.values() if copy.outcome in (_COPIED, _KEPT)]
             self._arrivals.add([copy.arrival for copy in there if copy.arrival is not None])
-        self.position = {_TOKEN: page.next_token}
+        self.position = self.position | {_TOKEN: page.next_token}
         self.is_complete = not page.next_token
 
 

@@ -21,6 +21,7 @@ from cacheservice.client.commands import parts
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.tools.importers.copier import Copier
+from cacheservice.tools.importers.copy_history import HISTORY_KEY
 from cacheservice.tools.importers.importer import ResumeFile
 from cacheservice.tools.importers.tally import KeyTally
 from cacheservice.v1 import cache_pb2 as pb
@@ -72,6 +73,10 @@ def copy(flags: list[str], *more: str) -> dict[str, Any]:
     return figures
 
 
+def entries(cache: SyncClient) -> list[Any]:
+    return [entry for entry in cache.scan(values=True) if entry.key != HISTORY_KEY]
+
+
 def test_a_counter_and_a_value_larger_than_a_page_are_copied(
     old: SyncClient, new: SyncClient, flags: list[str]
 ) -> None:
@@ -82,7 +87,7 @@ def test_a_counter_and_a_value_larger_than_a_page_are_copied(
     figures = copy(flags)
     assert figures.pop("seconds") > 0
     assert (figures.pop("skipped"), figures.pop("skipped_namespaces")) == (0, [])
-    assert figures == {"copied": 2, "kept": 1, "missing": {}, "unreachable": []}
+    assert figures == {"copied": 2, "kept": 1, "missing": {}, "unreachable": [], "since_seconds": None}
     assert (new.get("large"), new.incr("visits"), new.list("kept").range()) == (bytes(3_000_000), 6, [b"a"])
 
 
@@ -98,7 +103,7 @@ def test_a_finished_job_does_not_come_back(naming: str, clusters: Clusters, old:
         done = CliRunner().invoke(app, flags)
         assert done.exit_code == 0
         assert "skipped 1 entry of journaled, strict or noeviction namespaces (jobs)" in done.stderr
-        assert [entry.key for entry in new.scan()] == ["page:1"]
+        assert [entry.key for entry in entries(new)] == ["page:1"]
 
 
 def test_copy_takes_all_entries_with_the_prefix_and_no_others(
@@ -109,7 +114,7 @@ def test_copy_takes_all_entries_with_the_prefix_and_no_others(
     figures = copy(flags, "--prefix", "item:")
     # On a busy machine, some may be written again because the answer was late.
     assert figures["copied"] + figures["kept"] == 2_500
-    assert {entry.key: entry.value for entry in new.scan(values=True)} == {
+    assert {entry.key: entry.value for entry in entries(new)} == {
         f"item:{number}": b"%d" % number for number in range(2_500)
     }
 
@@ -125,7 +130,7 @@ def test_the_newer_entry_wins(old: SyncClient, new: SyncClient, flags: list[str]
 
     def has_copied() -> bool:
         # If a call takes longer than the time between two writes, the one in the new cluster stays.
-        figures.update(copy(flags))
+        figures.update(copy(flags, "--full"))
         return bool(figures["copied"])
 
     wait_until(has_copied, "the copy")
@@ -158,8 +163,8 @@ def test_the_newer_collection_wins(
 
     def has_arrived() -> bool:
         # If a call takes longer than the time between two writes, the one in the new cluster stays.
-        copy(flags)
-        plain = {entry.key: entry.value for entry in new.scan(values=True) if entry.value}
+        copy(flags, "--full")
+        plain = {entry.key: entry.value for entry in entries(new) if entry.value}
         return len(elements("changed")) == 2 and plain == {"replaced": b"plain"}
 
     wait_until(has_arrived, "the copy")
@@ -168,14 +173,37 @@ def test_the_newer_collection_wins(
     assert found == [[b"first", b"second"], [b"first", b"third"], [b"first"]]
 
 
-def test_a_later_copy_knows_nothing_of_deletions(old: SyncClient, new: SyncClient, flags: list[str]) -> None:
-    """So docs/operations/upgrading.md asks to delete in both clusters."""
-    old.set_many(dict.fromkeys(("in old", "in new", "in both"), b"v"))
+def aged(cache: SyncClient, *keys: str) -> None:
+    """Writes keys, and waits until a slow call cannot make them seem younger than the next copy."""
+    cache.set_many(dict.fromkeys(keys, b"v"))
+    wait_until(lambda: cache.lookup(keys[-1]).age > 1.5, "the entries to age")
+
+
+def test_a_later_copy_brings_no_deleted_key_back(old: SyncClient, new: SyncClient, flags: list[str]) -> None:
+    """Deletions in the source are not copied, so docs/operations/upgrading.md asks to delete in both."""
+    aged(old, "in old", "in new", "in both", "written again")
     copy(flags)
     old.delete_many(["in old", "in both"])
-    new.delete_many(["in new", "in both"])
-    copy(flags)
-    assert {entry.key for entry in new.scan()} == {"in old", "in new"}
+    new.delete_many(["in new", "in both", "written again"])
+    old.set("written again", b"v")
+    done = CliRunner().invoke(app, flags)
+    assert "only what was written since the last complete copy began" in done.stdout
+    assert {entry.key for entry in entries(new)} == {"in old", "written again"}
+    assert copy(flags, "--full")["since_seconds"] is None
+    assert new.get("in new") == b"v"
+
+
+def test_an_earlier_copy_counts_only_for_its_prefix_and_its_source(
+    old: SyncClient, new: SyncClient, flags: list[str]
+) -> None:
+    with local_cluster(1) as other, SyncClient(other.addresses, timeout=60) as cache:
+        cache.set("a:other", b"v")
+        aged(old, "a:1", "b:1")
+        copy(flags, "--prefix", "a:")
+        new.delete("a:1")
+        copy(flags)
+        copy(["copy", "--from", other.addresses[0], *flags[3:]])
+    assert {entry.key for entry in entries(new)} == {"b:1", "a:other"}
 
 
 @pytest.mark.usefixtures("new")
@@ -342,7 +370,7 @@ def test_copy_resumes_where_it_was_stopped(
     figures = copy(flags, "--resume", str(file))
     # If the answer to a write was late, the copy has repeated that, and found its own entries.
     assert figures["copied"] + figures["kept"] == 3_000
-    assert len(list(new.scan())) == 3_000
+    assert len(entries(new)) == 3_000
     assert not file.exists()
 
 
@@ -385,6 +413,8 @@ def test_copy_names_entries_that_the_target_refuses(old: SyncClient, flags: list
         assert done.exit_code == 1
         assert done.stdout.startswith("copied 1 entry in ")
         assert "1 not copied, such as large: value must be" in done.stderr
+        with SyncClient(small.addresses, timeout=60) as cache:
+            assert cache.get(HISTORY_KEY) is None
 
 
 @pytest.mark.usefixtures("no_deaths")

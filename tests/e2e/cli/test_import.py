@@ -90,7 +90,7 @@ def test_import_fails_on_several_databases_unless_one_is_named(
         assert cli(node, *named).exit_code == 0
     accepted = cli(node, server.url, "--partial")
     assert (accepted.exit_code, accepted.stderr[:24]) == (0, "warning: other databases")
-    assert cli(node, f"{server.url}/5").exit_code == 1
+    assert cli(node, f"{server.url}/5", "--map", "*=*").exit_code == 1
 
 
 def test_a_compressed_file_through_a_pipe(node: NodeProcess, cache: SyncClient) -> None:
@@ -252,6 +252,8 @@ def test_missing_packages_are_named(node: NodeProcess, source: str, monkeypatch:
         (["redis://127.0.0.1:1?timeout=3"], 2, "no option 'timeout'"),
         (["redis://127.0.0.1:1?ssl_ca_certs=ca.pem"], 2, "no option 'ssl_ca_certs'"),
         (["redis://127.0.0.1:1", "--database", "3"], 2, "redis://HOST:PORT/3"),
+        (["redis://127.0.0.1:1/1"], 2, "--map '*=@db1:*'"),
+        ([str(SAMPLE), "--database", "2"], 2, "--map '*=@db2:*'"),
         (["/no/such/file"], 2, "No such file"),
         ([__file__], 1, "not an RDB file"),
         ([str(SAMPLE), "--map", "a"], 2, "OLD=NEW"),
