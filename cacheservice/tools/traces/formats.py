@@ -159,7 +159,10 @@ def detect_format(path: Path, head: bytes) -> LogFormat:
     known = "; ".join(f"{each.name} ({each.written_by})" for each in found or FORMATS.values())
     try:
         _check_is_text(head)
-        advice = "In a table, name the columns in a first line, such as time,key,size. Otherwise"
+        advice = (
+            "Put keys with spaces in quotes, and name the columns of a table in a first line, such as"
+            " time,key,size. Otherwise"
+        )
     except NotText as error:
         where, advice = "", f"If it is meant as text, {error}. Otherwise"
     raise ValueError(f"{path}{where} {description}. {advice} --format names the right one: {known}")
