@@ -393,6 +393,7 @@ class StatsResponse(_message.Message):
     DATABASES_FIELD_NUMBER: _builtins.int
     REDIS_REFUSALS_FIELD_NUMBER: _builtins.int
     ORIGINS_FIELD_NUMBER: _builtins.int
+    HTTP_ADDRESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     uptime_seconds: _builtins.float
@@ -455,6 +456,8 @@ class StatsResponse(_message.Message):
     """Gradual flushes in progress. Each tag and each prefix counts as one."""
     flush_remaining_seconds: _builtins.float
     """Time until the last of them ends; 0 if there is none."""
+    http_address: _builtins.str
+    """HOST:PORT of this node's status page; empty if it has none, or if the system has chosen its port."""
     @_builtins.property
     def evictions_by_namespace(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Those of them that had not expired, by namespace. Namespaces without settings of their own are summed up as
@@ -540,10 +543,11 @@ class StatsResponse(_message.Message):
         databases: _abc.Iterable[Global___RedisDatabase] | None = ...,
         redis_refusals: _abc.Iterable[Global___RedisRefusal] | None = ...,
         origins: _abc.Iterable[Global___OriginLoads] | None = ...,
+        http_address: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "evictions_by_namespace", b"evictions_by_namespace", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "origins", b"origins", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "evictions_by_namespace", b"evictions_by_namespace", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "http_address", b"http_address", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "origins", b"origins", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
+from socket import gethostname
 
 from cacheservice.clock import Clock
 from cacheservice.errors import ClusterIdMismatch, FailedPrecondition, InvalidArgument, NotReady
@@ -21,6 +22,7 @@ from cacheservice.server.codecs import stats as stats_codec
 from cacheservice.server.config import Settings
 from cacheservice.server.gateway import Gateway, resolve
 from cacheservice.server.requests.admission import Admission
+from cacheservice.util.address import is_wildcard, join_address, split_address
 from cacheservice.v1 import admin_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -96,6 +98,7 @@ class AdminServicer:
         flushing_ms = self._node.flusher.remaining_ms()
         return pb.StatsResponse(
             node_id=self._settings.node_id,
+            http_address=_http_address(self._settings),
             uptime_seconds=(self._clock.now_ms() - self._started) / 1_000,
             entries=sum(map(len, stores)),
             bytes=sum(store.bytes for store in stores),
@@ -222,6 +225,15 @@ class AdminServicer:
         if timeout_ms is None:
             timeout_ms = self._gateway.default_timeout_ms
         return await self._relay(request, timeout_ms / 1_000)
+
+
+def _http_address(settings: Settings) -> str:
+    if settings.http_listen is None:
+        return ""
+    host, port = split_address(settings.http_listen)
+    if is_wildcard(host):
+        host, _ = split_address(settings.advertise or settings.listen)
+    return join_address(gethostname() if is_wildcard(host) else host, port) if port else ""
 
 
 async def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb.NamespaceUsage]:

@@ -19,12 +19,14 @@ from cacheservice.explain.namespaces import CAUSES, NamespaceFigures, by_misses
 from cacheservice.limits import BIG_KEYS_SECONDS, big_keys_pause
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
+from cacheservice.node.shard.stats.traffic import OTHERS
 from cacheservice.ring import Ring
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.server.config import Settings
 from cacheservice.server.peers.admin import admin_of
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
+from cacheservice.server.telemetry.hidden_names import is_hidden
 from cacheservice.status import merge_statuses
 from cacheservice.v1 import admin_pb2
 from cacheservice.wire.status import from_call
@@ -53,6 +55,7 @@ class ClusterReport:
         self._own_status = own_status
         self._cluster_id = settings.cluster_id
         self._shows_keys = settings.http_keys == "shown"
+        self._is_hidden = partial(is_hidden, settings)
         self._timeout = max(STATS_TIMEOUT_SECONDS, settings.forward_timeout_seconds)
         self._node = node
         self._pause = partial(node.scheduler.pause, _JOB)
@@ -93,6 +96,7 @@ class ClusterReport:
         await self._pause()
         report = {
             "cluster_id": self._cluster_id,
+            "node_id": self._node.node_id,
             "shows_keys": self._shows_keys,
             "status": status,
             "causes": CAUSES,
@@ -120,6 +124,18 @@ class ClusterReport:
             await self._pause()
             by_name.setdefault(usage.namespace, NamespaceFigures(usage.namespace)).add(usage)
         return by_misses(by_name.values())
+
+    async def _hide_names(self, stats: admin_pb2.StatsResponse) -> None:
+        """Renames the hidden namespaces to OTHERS, which may then have several rows."""
+        evictions = stats.evictions_by_namespace
+        for name in list(filter(self._is_hidden, evictions)):
+            evicted = evictions.pop(name)
+            evictions[OTHERS] += evicted
+        for rows in (stats.namespaces, stats.slow_calls):
+            for row in rows:
+                await self._pause()
+                if self._is_hidden(row.namespace):
+                    row.namespace = OTHERS
 
     async def _stats_as_dict(self, stats: admin_pb2.StatsResponse) -> dict[str, Any]:
         """Does what `_as_dict` does, in steps."""
@@ -165,8 +181,10 @@ class ClusterReport:
         await self._pause()
         admin = admin_of(self._channels, member)
         try:
-            stats.append(await admin.Stats(admin_pb2.StatsRequest(), timeout=self._timeout))
-            report["stats"] = await self._stats_as_dict(stats[-1])
+            found = await admin.Stats(admin_pb2.StatsRequest(), timeout=self._timeout)
+            await self._hide_names(found)
+            stats.append(found)
+            report["stats"] = await self._stats_as_dict(found)
             if self._shows_keys:
                 request = admin_pb2.HotKeysRequest(limit=MAX_KEYS)
                 report["hot_keys"] = _as_dict(await admin.HotKeys(request, timeout=self._timeout)).get(

@@ -18,7 +18,7 @@ from cacheservice.node.misses.removals import MissCause
 from cacheservice.node.node import Node
 from cacheservice.node.operations import GetOutcome
 from cacheservice.node.pubsub.topics import Topics
-from cacheservice.node.shard.stats.traffic import TrafficCounters
+from cacheservice.node.shard.stats.traffic import OTHERS, TrafficCounters
 from cacheservice.node.verification.verifier import Verdict
 from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.rpc.refused_handshakes import RefusedHandshakes
@@ -27,6 +27,7 @@ from cacheservice.server.config import Settings
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.process.memory import NodeBuffers, resident_bytes
 from cacheservice.server.requests.admission import Admission
+from cacheservice.server.telemetry.hidden_names import is_hidden
 from cacheservice.server.telemetry.histograms import DurationHistograms
 from cacheservice.server.telemetry.log_counter import LOG_COUNTER
 from cacheservice.server.telemetry.redis_stats import RedisStats
@@ -100,6 +101,8 @@ class NodeMetrics:
         self._buffers = buffers
         self._durations = durations
         self._started = time.time_ns()
+        # Where they are counted, since a sum of counters that come and go would seem to be reset.
+        node.shard.recent_traffic.namespaces.hide(partial(is_hidden, settings))
 
     async def collect(self) -> list[Metric]:
         """Returns the current values of all metrics, which it reads in short steps."""
@@ -108,7 +111,7 @@ class NodeMetrics:
         series = Series(self._started, time.time_ns())
         for add in (
             self._traffic,
-            partial(_sizes, usage),
+            partial(_sizes, _without_hidden(usage, self._settings)),
             self._explanations,
             self._callers,
             self._store,
@@ -777,6 +780,14 @@ class NodeMetrics:
             "Steps of background work that held the event loop for a millisecond or more.",
             by("cacheservice.job", {job: stats.long_steps for job, stats in jobs.items()}),
         )
+
+
+def _without_hidden(usage: Mapping[str, NamespaceSize], settings: Settings) -> dict[str, NamespaceSize]:
+    shown: dict[str, NamespaceSize] = {}
+    for name, size in usage.items():
+        label = OTHERS if is_hidden(settings, name) else name
+        shown[label] = NamespaceSize(*map(sum, zip(size, shown.get(label, (0, 0, 0)), strict=True)))
+    return shown
 
 
 def _sizes(usage: Mapping[str, NamespaceSize], series: Series) -> None:

@@ -83,6 +83,26 @@ async def test_the_report_has_what_all_nodes_say_and_no_keys(stack: AsyncExitSta
     assert "stats" not in gone
 
 
+@pytest.mark.parametrize("http_keys", ["hidden", "shown"])
+async def test_ids_are_namespaces_only_where_keys_are_shown(stack: AsyncExitStack, http_keys: str) -> None:
+    ids = ["ada@example.com", "9f86d081884c7d659a2feaa0c55ad015"]
+    node = await started(stack, http_listen="127.0.0.1:0", http_keys=http_keys, namespaces={"shop12345": {}})
+    async with Client(address_of(node), timeout=20) as cache:
+        for name in (*ids, "product", "shop12345"):
+            await cache.set(f"{name}:cart", b"v")
+            await cache.get_many([f"{name}:cart", f"{name}:missing"])
+    slow = ("cacheservice.v1.CacheService/Touch", f"{ids[0]}:cart", "")
+    node._telemetry.slow_calls.add(lambda _: slow, None, CallWaits(monotonic), 300, 300)
+    for path in ("/cluster", "/metrics"):
+        text = (await fetch(node.http_port, path)).text
+        assert [name in text for name in ("product", "shop12345")] == [True, True]
+        assert [name in text for name in ids] == [http_keys == "shown"] * 2
+    sums = re.findall(
+        r'^cacheservice_(?:namespace_entries|reads_total)\{.*"\*".*\} ([1-9])', text, re.MULTILINE
+    )
+    assert sums == (["2"] * 3 if http_keys == "hidden" else [])
+
+
 async def test_keys_are_listed_if_that_is_set(stack: AsyncExitStack) -> None:
     first, _ = await cluster(stack, http_keys="shown")
     big: list[dict[str, Any]] = []
@@ -164,7 +184,10 @@ async def test_a_key_is_explained_also_on_a_phone(stack: AsyncExitStack, browser
     await browser_page.goto(f"http://127.0.0.1:{first.http_port}/")
     field, answer = browser_page.get_by_label("Explain a key"), browser_page.locator("#answer dd")
     for key, lines in (
-        (f"{HOSTILE}:1", ["cached value", "5,000 bytes", HOSTILE]),
+        (
+            f"{HOSTILE}:1",
+            [f"{HOSTILE}:1", re.compile(r"\d:\d\d:\d\d"), "cached value", "5,000 bytes", HOSTILE],
+        ),
         ("w" * 200 + ":1", ["missing"]),
         ("w" * 5_000, ["key must be 1 to"]),
     ):

@@ -79,24 +79,35 @@ class CountersByName:
         self.counters = {name: TrafficCounters() for name in fixed}
         self.on_forget: Callable[[str], None] | None = None
         """Gets each name that has lost its counters to a busier one."""
+        self._is_hidden: Callable[[str], bool] | None = None
         self._fixed = {*self.counters, OTHERS}
         self._busiest = BusiestNames(MAX_NAMESPACES, self._forget)
 
     def use(self, name: str) -> str:
         """Returns the name under which a use of `name` is counted, which then is in `counters`."""
-        if name not in self._fixed and (len(name) > MAX_NAME_LENGTH or not self._busiest.use(name)):
+        if name not in self._fixed and not (self._may_show(name) and self._busiest.use(name)):
             name = OTHERS
         if name not in self.counters:
             self.counters[name] = TrafficCounters()
         return name
+
+    def hide(self, is_hidden: Callable[[str], bool]) -> None:
+        """Counts these names under OTHERS from now on, unless they are fixed."""
+        self._is_hidden = is_hidden
+        for name in [name for name in self.counters if name not in self._fixed and is_hidden(name)]:
+            self._forget(name)
+
+    def _may_show(self, name: str) -> bool:
+        if name in self.counters:
+            return True
+        return len(name) <= MAX_NAME_LENGTH and (self._is_hidden is None or not self._is_hidden(name))
 
     def name_of(self, name: str) -> str:
         """Like `use`, but a name that has counters does not get busier by it."""
         return name if name in self.counters else self.use(name)
 
     def _forget(self, name: str) -> None:
-        del self.counters[name]
-        if self.on_forget is not None:
+        if self.counters.pop(name, None) is not None and self.on_forget is not None:
             self.on_forget(name)
 
 
