@@ -69,8 +69,9 @@ def test_the_samples_are_short_and_come_from_tested_files(page: str) -> None:
         assert len(sample.splitlines()) <= 20
 
 
-def test_the_sample_service_caches_its_queries(cluster: ProcessCluster, tmp_path: Path) -> None:
-    go("build", "-o", str(tmp_path), "./example")
+@pytest.mark.parametrize("module", [".", "internal/metricstest"], ids=["oldest packages", "new packages"])
+def test_the_sample_service_caches_its_queries(cluster: ProcessCluster, tmp_path: Path, module: str) -> None:
+    go("build", "-C", module, "-o", str(tmp_path), "cacheservice/example")
     port, log = free_port(), tmp_path / "log"
 
     def listens() -> bool:
