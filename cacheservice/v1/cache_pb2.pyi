@@ -710,6 +710,7 @@ class GetOrLeaseResponse(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     RECENTLY_CHANGED_FIELD_NUMBER: _builtins.int
+    WAITED_FIELD_NUMBER: _builtins.int
     outcome: Global___GetOutcome.ValueType
     """HIT and STALE have a value. ABSENT: the row does not exist. A MISS always has a lease_token."""
     value: _builtins.bytes
@@ -722,6 +723,8 @@ class GetOrLeaseResponse(_message.Message):
     """With a lease_token: query the primary database, because its replicas may still have the old row. Only in
     namespaces with settle_seconds.
     """
+    waited: _builtins.bool
+    """Without a lease_token: the value was missing, and the call has waited for another caller's load."""
     def __init__(
         self,
         *,
@@ -729,10 +732,11 @@ class GetOrLeaseResponse(_message.Message):
         value: _builtins.bytes = ...,
         lease_token: _builtins.bytes = ...,
         recently_changed: _builtins.bool = ...,
+        waited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_token", b"lease_token", "outcome", b"outcome", "recently_changed", b"recently_changed", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_token", b"lease_token", "outcome", b"outcome", "recently_changed", b"recently_changed", "value", b"value", "waited", b"waited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

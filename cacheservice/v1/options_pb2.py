@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63\x61\x63heservice/v1/options.proto\x12\x0f\x63\x61\x63heservice.v1\x1a google/protobuf/descriptor.proto\"\xc1\x01\n\x0b\x43\x61\x63hePolicy\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06ignore\x18\x02 \x03(\t\x12\x0c\n\x04tags\x18\x03 \x03(\t\x12\x13\n\x0bttl_seconds\x18\x04 \x01(\x01\x12\x15\n\rstale_seconds\x18\x05 \x01(\x01\x12\x1e\n\x16stale_if_error_seconds\x18\x06 \x01(\x01\x12\x0e\n\x06public\x18\x07 \x01(\x08\x12\x0c\n\x04vary\x18\x08 \x03(\t\x12\x1d\n\x15not_found_ttl_seconds\x18\t \x01(\x01\"0\n\x12InvalidationPolicy\x12\x0c\n\x04keys\x18\x01 \x03(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t:M\n\x05\x63\x61\x63he\x12\x1e.google.protobuf.MethodOptions\x18\xfe\x93\x03 \x01(\x0b\x32\x1c.cacheservice.v1.CachePolicy:Y\n\ninvalidate\x12\x1e.google.protobuf.MethodOptions\x18\xff\x93\x03 \x01(\x0b\x32#.cacheservice.v1.InvalidationPolicyB3\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63\x61\x63heservice/v1/options.proto\x12\x0f\x63\x61\x63heservice.v1\x1a google/protobuf/descriptor.proto\"\xd1\x01\n\x0b\x43\x61\x63hePolicy\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06ignore\x18\x02 \x03(\t\x12\x0c\n\x04tags\x18\x03 \x03(\t\x12\x13\n\x0bttl_seconds\x18\x04 \x01(\x01\x12\x15\n\rstale_seconds\x18\x05 \x01(\x01\x12\x1e\n\x16stale_if_error_seconds\x18\x06 \x01(\x01\x12\x0e\n\x06public\x18\x07 \x01(\x08\x12\x0c\n\x04vary\x18\x08 \x03(\t\x12\x1d\n\x15not_found_ttl_seconds\x18\t \x01(\x01\x12\x0e\n\x06\x62ypass\x18\n \x03(\t\"0\n\x12InvalidationPolicy\x12\x0c\n\x04keys\x18\x01 \x03(\t\x12\x0c\n\x04tags\x18\x02 \x03(\t:M\n\x05\x63\x61\x63he\x12\x1e.google.protobuf.MethodOptions\x18\xfe\x93\x03 \x01(\x0b\x32\x1c.cacheservice.v1.CachePolicy:Y\n\ninvalidate\x12\x1e.google.protobuf.MethodOptions\x18\xff\x93\x03 \x01(\x0b\x32#.cacheservice.v1.InvalidationPolicyB3\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,7 +34,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017cacheservice.v1P\001Z\036cacheservice/v1;cacheservicev1'
   _globals['_CACHEPOLICY']._serialized_start=85
-  _globals['_CACHEPOLICY']._serialized_end=278
-  _globals['_INVALIDATIONPOLICY']._serialized_start=280
-  _globals['_INVALIDATIONPOLICY']._serialized_end=328
+  _globals['_CACHEPOLICY']._serialized_end=294
+  _globals['_INVALIDATIONPOLICY']._serialized_start=296
+  _globals['_INVALIDATIONPOLICY']._serialized_end=344
 # @@protoc_insertion_point(module_scope)

@@ -57,6 +57,7 @@ class CachePolicy(_message.Message):
     PUBLIC_FIELD_NUMBER: _builtins.int
     VARY_FIELD_NUMBER: _builtins.int
     NOT_FOUND_TTL_SECONDS_FIELD_NUMBER: _builtins.int
+    BYPASS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """A template that begins with a literal namespace, such as "product:{id}". Every field of the request must be in it
     or in `ignore`, unless it has `{*}`. That is a digest of the method's name, of all fields that are not ignored,
@@ -88,6 +89,13 @@ class CachePolicy(_message.Message):
         that lacks one bypasses the cache. The key must have `{*}`.
         """
 
+    @_builtins.property
+    def bypass(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """A call bypasses the cache if one of these holds for its request. "consistency=HIGHER_CONSISTENCY" holds if the enum
+        has that value. "fresh" holds if the field differs from its default, or is a list that is not empty or a message
+        that is set. The field must still be in the key or in `ignore`.
+        """
+
     def __init__(
         self,
         *,
@@ -100,10 +108,11 @@ class CachePolicy(_message.Message):
         public: _builtins.bool = ...,
         vary: _abc.Iterable[_builtins.str] | None = ...,
         not_found_ttl_seconds: _builtins.float = ...,
+        bypass: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ignore", b"ignore", "key", b"key", "not_found_ttl_seconds", b"not_found_ttl_seconds", "public", b"public", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "vary", b"vary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bypass", b"bypass", "ignore", b"ignore", "key", b"key", "not_found_ttl_seconds", b"not_found_ttl_seconds", "public", b"public", "stale_if_error_seconds", b"stale_if_error_seconds", "stale_seconds", b"stale_seconds", "tags", b"tags", "ttl_seconds", b"ttl_seconds", "vary", b"vary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,6 +17,7 @@ import (
 
 	driver "cacheservice/driver/v1"
 	"cacheservice/internal/origin"
+	"cacheservice/internal/provenance"
 	"cacheservice/internal/spelling"
 	pb "cacheservice/v1"
 )
@@ -249,7 +250,7 @@ func (l *load) planWait() {
 func (l load) try(ctx context.Context) outcome {
 	found, err := l.read(ctx)
 	for round, began, askedAt := 0, time.Now(), l.began; err == nil && found.mustWait(); round++ {
-		l.queued = found.failure
+		l.queued, provenance.Of(ctx, l.key).HasWaited = found.failure, true
 		// All who wait for a flight ask the node at the same moments, and so share that read.
 		if f := l.leased(l.key); f != nil && l.await(ctx, f.done, leaseWait-time.Since(f.began)%leaseWait) &&
 			f.isLoaded() && (l.calledAt < f.beganAt || l.calledAt < f.storedAt && !l.inLoader) {
@@ -479,6 +480,9 @@ func (l load) stopWaiting(ctx context.Context) outcome {
 // refresh returns a new value if this caller has the lease and can load one. Otherwise it returns the cached one,
 // unless that must not replace the loader's error.
 func (l load) refresh(ctx context.Context, cached reading) outcome {
+	if cached.lease != nil {
+		provenance.Of(ctx, l.key).Refreshes = true
+	}
 	switch lease := cached.lease; {
 	case lease == nil:
 	case l.options.inBackground:

@@ -16,6 +16,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from cacheservice.client.key_templates import TEMPLATES
 from cacheservice.client.message_fields import fields_on
 from cacheservice.client.spelling import bounded
+from cacheservice.contrib.grpc.bypass import Condition
 from cacheservice.contrib.grpc.digest import digest
 from cacheservice.contrib.grpc.headers import Metadata, varying
 from cacheservice.contrib.grpc.templates import KeyTemplate, TagTemplate
@@ -42,6 +43,7 @@ class CachedMethod:
         self._tags = _tag_templates(policy.tags, request)
         self._vary = sorted({name.lower() for name in policy.vary})
         self._ignored = _ignored(policy.ignore, request)
+        self._bypass = [Condition(text, request) for text in policy.bypass]
         self._check_audience()
         self._check_times()
         if not self.template.has_digest:
@@ -91,6 +93,8 @@ class CachedMethod:
 
         `metadata` is that of the call details which the interceptor was given.
         """
+        if self._bypass and any(each.holds(request) for each in self._bypass):
+            return None
         if self.template.has_digest:
             headers = varying(self._vary, metadata, context) if self._vary else []
             if headers is None or request.ByteSize() > MAX_DIGESTED_BYTES:

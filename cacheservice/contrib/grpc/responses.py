@@ -23,6 +23,7 @@ from cacheservice.client.client import ClientHost
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.loading.error_kinds import raised_grpc_code
 from cacheservice.client.loading.read_through import ReadThrough, load_options
+from cacheservice.client.loading.waiting import LoadCall
 from cacheservice.client.spelling import throwaway_key
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.values.values import Values
@@ -41,11 +42,15 @@ HEADER: Final = "cache-status"
 STATUSES: Final = {
     "hit": "cacheservice; hit",
     "miss": "cacheservice; fwd=miss",
-    "stale": "cacheservice; fwd=stale",
+    "stale": "cacheservice; fwd=stale; detail=fallback",
     "bypass": "cacheservice; fwd=bypass",
     "refused": "cacheservice; detail=refused",
 }
 """The value of HEADER for each outcome, in the manner of RFC 9211."""
+COLLAPSED: Final = "cacheservice; fwd=miss; collapsed"
+"""The value for a hit that has waited for another call's handler."""
+REFRESHED: Final = "cacheservice; fwd=stale"
+"""The value for a miss whose handler has run to replace an entry."""
 MIN_INVALIDATION_SECONDS: Final = 0.1
 """For how long a response waits for its invalidation, however close the call's deadline is."""
 LATE_COMMIT_SECONDS: Final = 5.0
@@ -89,6 +94,10 @@ class Reads:
         if not reply.has_status and (seconds := retry_after(reply.error)):
             reply, outcome = _refusal(seconds), "refused"
         self._counts[outcome].add(1)
+        if run.call is not None and outcome == "hit" and run.call.has_waited:
+            return reply, (HEADER, COLLAPSED)
+        if run.call is not None and outcome == "miss" and run.call.refreshes:
+            return reply, (HEADER, REFRESHED)
         return reply, (HEADER, STATUSES[outcome])
 
     async def _through_cache(
@@ -102,7 +111,14 @@ class Reads:
             key, options = throwaway_key(key), replace(options, cache_if=lambda _: False)
         try:
             response = await loading.get_one(
-                key, run.load, (self._value_of,), self._values, options, None, time_left=left
+                key,
+                run.load,
+                (self._value_of,),
+                self._values,
+                options,
+                None,
+                time_left=left,
+                on_call=run.note,
             )
         except _CallerLeft:
             return run.reply or _late("the call has ended"), "miss"
@@ -148,9 +164,14 @@ class Run:
 
     reply: Reply | None = None
     """What the handler has ended with, once it has."""
+    call: LoadCall | None = None
+    """The client's record of the call, unless its first read was a hit."""
 
     def __init__(self, handler: Callable[..., Any], request: Any, context: Any) -> None:
         self._handler, self._request, self._context = handler, request, context
+
+    def note(self, call: LoadCall) -> None:
+        self.call = call
 
     async def execute(self) -> Reply:
         (recorder := BlockingContext(self._context)).run(self._handler, self._request)

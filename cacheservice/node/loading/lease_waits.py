@@ -26,6 +26,7 @@ from cacheservice.node.operations import (
     QUERY_SHIFT,
     AwaitedLoad,
     Get,
+    GetOutcome,
     GetResult,
     Operation,
     Result,
@@ -46,6 +47,7 @@ LONGEST_SLEEP_MS = 1_000
 MARGIN_MS = 50
 """Time that is reserved for sending the response, but at most a tenth of the caller's."""
 
+_FOUND = (GetOutcome.HIT, GetOutcome.ABSENT)
 _WITHOUT_LEASE = (AwaitedLoad.NOT_CACHEABLE, AwaitedLoad.FAILED)
 
 
@@ -185,6 +187,8 @@ class LeaseWaits:
                 poll = _next_read(read, result, keeps_ticket=True)
                 until = min(deadline, now + LONGEST_SLEEP_MS)
                 result = await self._wait(poll, until, call_deadline) or result
+        if isinstance(result, GetResult) and result.outcome in _FOUND and result.lease is None:
+            return [GetResult(result.outcome, result.value, awaited_load=AwaitedLoad.VALUE)]
         return [result]
 
     @contextmanager

@@ -109,6 +109,8 @@ def get_or_lease(result: GetResult) -> bytes | SerializedParts:
     value, lease = result.value, result.lease
     token, is_recent = (b"", False) if lease is None else (lease.token, lease.recently_changed)
     head = write_get_or_lease_head(result.outcome, token, is_recent, len(value))
+    if lease is None and result.awaited_load:
+        head = b"\x28\x01" + head  # The field `waited`.
     return head + value if isinstance(value, bytes) else [head, value]
 
 

@@ -87,6 +87,9 @@ def item() -> str:
     return secrets.token_hex(8)
 
 
+COLLAPSED = "fwd=miss; collapsed"
+
+
 def seen(result: Result) -> tuple[str, str, str]:
     return result.code.name, result.text, result.source
 
@@ -160,7 +163,31 @@ async def test_calls_at_all_servers_run_one_handler(servers: list[Server], origi
     (await origin.next()).end("Teapot")
     results = await asyncio.gather(*calls)
     assert {result.text for result in results} == {"Teapot"}
-    assert sorted(result.source for result in results) == ["fwd=miss", *["hit"] * (len(calls) - 1)]
+    assert [each.source for each in results if each.source not in ("hit", COLLAPSED)] == ["fwd=miss"]
+
+
+async def test_a_call_that_waits_for_another_is_collapsed(server: Server, origin: Origin, item: str) -> None:
+    for attempt in range(100):  # Nothing tells whether the second call has arrived in time to wait.
+        first = server("Get", id=f"{item}-{attempt}")
+        handler, second = await origin.next(), server("Get", id=f"{item}-{attempt}")
+        for _ in range(attempt + 1):
+            await origin.play(server("Plain", id=item), "")
+        handler.end("Teapot")
+        assert (await first).source == "fwd=miss"
+        if seen(await second) == ("OK", "Teapot", COLLAPSED):
+            return
+    pytest.fail("no call was collapsed")
+
+
+async def test_a_refresh_is_forwarded_as_stale(
+    server: Server, origin: Origin, raw: Client, item: str
+) -> None:
+    await origin.play(server("Stock", id=item), "old")
+    await raw.set(key := f"stock:{item}", await raw.get(key), ttl=0.001, stale=3_600)
+    async for _ in polling(0.002):
+        if (await raw.lookup(key)).stale:
+            break
+    assert seen(await origin.play(server("Stock", id=item), "new")) == ("OK", "new", "fwd=stale")
 
 
 async def test_servers_share_entries_and_invalidate_each_others(
@@ -277,7 +304,7 @@ async def test_an_outage_gets_the_old_response(
     await origin.play(server("Price", id=item), "10")
     await expire(raw, f"price:{item}")
     result = await origin.play(server("Price", id=item), "down", code, way=way, trailers={"b": "2"})
-    assert seen(result) == ("OK", "10", "fwd=stale")
+    assert seen(result) == ("OK", "10", "fwd=stale; detail=fallback")
     assert "b" not in result.trailers
 
 

@@ -144,6 +144,13 @@ def response_vectors() -> dict[str, list[Any]]:
         _story({"Nest": public(paths, "header.trace_id", "product.locale", tags=[paths])}, nested),
         _story({"Nest": public("a:{product.id}:{product.locale}", "header")}, nested),
         _story({"Nest": public("a:{product.id}:{*}", "header.trace_id")}, nested),
+        *(
+            _story({"Scalar": public("a:{*}", bypass=[each])}, scalars)
+            for each in ("plan=PLAN_PRO", "plan=PLAN_FREE", "plan", "flag", "data", "page")
+        ),
+        _story({"Nest": public("a:{*}", bypass=["header.tenant"])}, nested),
+        _story({"Nest": public("a:{*}", bypass=["product"])}, nested),
+        _story({"Mix": public("a:{*}", bypass=["items", "names", "word"])}, _awkward()),
         _story({"Mix": public("a:{*}")}, _awkward()),
         _story({"Mix": public("a:{*}", "items.id", "names", "word")}, _awkward()),
         _story({"Old": public("a:{*}")}, _legacy()),
@@ -201,6 +208,7 @@ def refusals() -> list[tuple[dict[str, Policy], list[str]]]:
         (CachePolicy(key="a:{id}:{locale}", vary=["authorization"]), "{*}"),
         (CachePolicy(key="a:{*}", vary=["a, b"]), "a, b"),
         (public("a:{id}"), "locale"),
+        *((public("a:{*}", bypass=[each]), "bypass") for each in ("", "fresh", "id=1", "id.part")),
         *(
             (public(key, "id", "locale"), "namespace")
             for key in ("", "a", ":{id}", "{id}:a", "a{id}:b", "{*}")

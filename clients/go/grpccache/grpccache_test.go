@@ -122,7 +122,7 @@ func TestWhichErrorsGetTheOldResponse(t *testing.T) {
 			time.Sleep(time.Second)
 			end, source := f.call(f.Context(), "Price", ending(nil, err))
 			if getsOld {
-				equal(f.T, source, "cacheservice; fwd=stale")
+				equal(f.T, source, "cacheservice; fwd=stale; detail=fallback")
 				equal(f.T, end.response.(*pb.Answer).Text, "old")
 			} else {
 				equal(f.T, end.err, err)

@@ -35,6 +35,7 @@ type method struct {
 	key            *template
 	vary           []string
 	ignored        ignored
+	bypass         []condition
 	times          []cacheservice.Option
 	cachesNotFound bool
 }
@@ -130,6 +131,13 @@ func (m *method) adoptCache(policy *CachePolicy) (err error) {
 	if m.tags, err = parseTags(m.Input(), policy.Tags); err != nil {
 		return err
 	}
+	for _, text := range policy.Bypass {
+		c, err := parseCondition(m.Input(), text)
+		if err != nil {
+			return err
+		}
+		m.bypass = append(m.bypass, c)
+	}
 	m.ignored = ignored{}
 	for _, text := range policy.Ignore {
 		p, err := parsePath(m.Input(), text)
@@ -210,6 +218,9 @@ func (m *method) checkApartFrom(other *method) error {
 
 // keyOf returns the key of a call's response, or false if the call must bypass the cache.
 func (m *method) keyOf(ctx context.Context, request protoreflect.Message) (string, bool) {
+	if slices.ContainsFunc(m.bypass, func(c condition) bool { return c.holds(request) }) {
+		return "", false
+	}
 	if !m.key.HasDigest {
 		key := m.key.key(request, "")
 		return spelling.Bounded(key), !m.key.IsTaken(key) && !hasUnknownFields(request, m.ignored)

@@ -24,16 +24,22 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"cacheservice"
+	"cacheservice/internal/provenance"
 )
 
 // cacheStatus has the header of each outcome, in the manner of RFC 9211.
 var cacheStatus = map[outcome]metadata.MD{
 	hit:     {"cache-status": {"cacheservice; hit"}},
 	miss:    {"cache-status": {"cacheservice; fwd=miss"}},
-	stale:   {"cache-status": {"cacheservice; fwd=stale"}},
+	stale:   {"cache-status": {"cacheservice; fwd=stale; detail=fallback"}},
 	bypass:  {"cache-status": {"cacheservice; fwd=bypass"}},
 	refused: {"cache-status": {"cacheservice; detail=refused"}},
 }
+
+var (
+	collapsedStatus = metadata.MD{"cache-status": {"cacheservice; fwd=miss; collapsed"}}
+	refreshedStatus = metadata.MD{"cache-status": {"cacheservice; fwd=stale"}}
+)
 
 // errNotShared ends a load without a value. As an answer, it is neither logged nor counted against the origin.
 var errNotShared = status.Error(codes.FailedPrecondition, "the key's invalidation is pending")
@@ -48,16 +54,23 @@ type reads struct {
 }
 
 func (r *reads) serve(ctx context.Context, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (any, error) {
-	end, outcome := r.answer(ctx, request, fields, handler)
+	record := &provenance.Record{Context: ctx}
+	end, outcome := r.answer(record, request, fields, handler)
 	if _, isStatus := status.FromError(end.err); !isStatus && errors.Is(end.err, cacheservice.ErrLoadFailed) {
 		end, outcome = refusal(end.err), refused // The load may also be one within the handler.
 	}
 	r.count(ctx, outcome)
+	switch {
+	case outcome == hit && record.HasWaited:
+		return end.send(ctx, collapsedStatus)
+	case outcome == miss && record.Refreshes:
+		return end.send(ctx, refreshedStatus)
+	}
 	return end.send(ctx, cacheStatus[outcome])
 }
 
 // answer returns what a call ends with, and where that is from.
-func (r *reads) answer(ctx context.Context, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (*reply, outcome) {
+func (r *reads) answer(ctx *provenance.Record, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (*reply, outcome) {
 	key, ok := r.keyOf(ctx, fields)
 	if !ok {
 		return new(reply).run(ctx, request, handler), bypass
@@ -70,6 +83,7 @@ func (r *reads) answer(ctx context.Context, request any, fields protoreflect.Mes
 	if isPending {
 		key += "#" + rand.Text() // Nobody shares this load, but it needs a permit of the same origin.
 	}
+	ctx.Key = key
 	var own *reply
 	response, err := r.responses.GetOrLoad(ctx, key, func(ctx context.Context) (any, error) {
 		own = new(reply)

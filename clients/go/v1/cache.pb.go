@@ -1364,8 +1364,10 @@ type GetOrLeaseResponse struct {
 	// With a lease_token: query the primary database, because its replicas may still have the old row. Only in
 	// namespaces with settle_seconds.
 	RecentlyChanged bool `protobuf:"varint,4,opt,name=recently_changed,json=recentlyChanged,proto3" json:"recently_changed,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Without a lease_token: the value was missing, and the call has waited for another caller's load.
+	Waited        bool `protobuf:"varint,5,opt,name=waited,proto3" json:"waited,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetOrLeaseResponse) Reset() {
@@ -1422,6 +1424,13 @@ func (x *GetOrLeaseResponse) GetLeaseToken() []byte {
 func (x *GetOrLeaseResponse) GetRecentlyChanged() bool {
 	if x != nil {
 		return x.RecentlyChanged
+	}
+	return false
+}
+
+func (x *GetOrLeaseResponse) GetWaited() bool {
+	if x != nil {
+		return x.Waited
 	}
 	return false
 }
@@ -3523,13 +3532,14 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1b\n" +
 	"\tin_loader\x18\x02 \x01(\bR\binLoader\x12#\n" +
 	"\rlease_seconds\x18\x03 \x01(\x01R\fleaseSeconds\x12!\n" +
-	"\floading_keys\x18\x04 \x03(\tR\vloadingKeys\"\xad\x01\n" +
+	"\floading_keys\x18\x04 \x03(\tR\vloadingKeys\"\xc5\x01\n" +
 	"\x12GetOrLeaseResponse\x125\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.GetOutcomeR\aoutcome\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x1f\n" +
 	"\vlease_token\x18\x03 \x01(\fR\n" +
 	"leaseToken\x12)\n" +
-	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\"\xd2\x01\n" +
+	"\x10recently_changed\x18\x04 \x01(\bR\x0frecentlyChanged\x12\x16\n" +
+	"\x06waited\x18\x05 \x01(\bR\x06waited\"\xd2\x01\n" +
 	"\x13ReleaseLeaseRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\fR\n" +

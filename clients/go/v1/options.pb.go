@@ -69,8 +69,12 @@ type CachePolicy struct {
 	Vary []string `protobuf:"bytes,8,rep,name=vary,proto3" json:"vary,omitempty"`
 	// How long the status NOT_FOUND is cached, without its message. With 0, it is not cached.
 	NotFoundTtlSeconds float64 `protobuf:"fixed64,9,opt,name=not_found_ttl_seconds,json=notFoundTtlSeconds,proto3" json:"not_found_ttl_seconds,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// A call bypasses the cache if one of these holds for its request. "consistency=HIGHER_CONSISTENCY" holds if the enum
+	// has that value. "fresh" holds if the field differs from its default, or is a list that is not empty or a message
+	// that is set. The field must still be in the key or in `ignore`.
+	Bypass        []string `protobuf:"bytes,10,rep,name=bypass,proto3" json:"bypass,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CachePolicy) Reset() {
@@ -166,6 +170,13 @@ func (x *CachePolicy) GetNotFoundTtlSeconds() float64 {
 	return 0
 }
 
+func (x *CachePolicy) GetBypass() []string {
+	if x != nil {
+		return x.Bypass
+	}
+	return nil
+}
+
 // What is removed from the cache before a method's response is sent. That also happens if the handler fails, unless
 // its status is UNAUTHENTICATED or PERMISSION_DENIED. What the cache has not confirmed within half of the call's
 // remaining time is repeated in the background. If the handler fails after its caller has left, the database may still
@@ -259,7 +270,7 @@ var File_cacheservice_v1_options_proto protoreflect.FileDescriptor
 
 const file_cacheservice_v1_options_proto_rawDesc = "" +
 	"\n" +
-	"\x1dcacheservice/v1/options.proto\x12\x0fcacheservice.v1\x1a google/protobuf/descriptor.proto\"\xa5\x02\n" +
+	"\x1dcacheservice/v1/options.proto\x12\x0fcacheservice.v1\x1a google/protobuf/descriptor.proto\"\xbd\x02\n" +
 	"\vCachePolicy\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x16\n" +
 	"\x06ignore\x18\x02 \x03(\tR\x06ignore\x12\x12\n" +
@@ -270,7 +281,9 @@ const file_cacheservice_v1_options_proto_rawDesc = "" +
 	"\x16stale_if_error_seconds\x18\x06 \x01(\x01R\x13staleIfErrorSeconds\x12\x16\n" +
 	"\x06public\x18\a \x01(\bR\x06public\x12\x12\n" +
 	"\x04vary\x18\b \x03(\tR\x04vary\x121\n" +
-	"\x15not_found_ttl_seconds\x18\t \x01(\x01R\x12notFoundTtlSeconds\"<\n" +
+	"\x15not_found_ttl_seconds\x18\t \x01(\x01R\x12notFoundTtlSeconds\x12\x16\n" +
+	"\x06bypass\x18\n" +
+	" \x03(\tR\x06bypass\"<\n" +
 	"\x12InvalidationPolicy\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags:T\n" +

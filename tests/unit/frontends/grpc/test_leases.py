@@ -407,7 +407,9 @@ async def test_get_or_lease_gives_one_token_and_then_the_value(cache: Any, value
     await cache.Set(write)
     outcome = pb.GET_OUTCOME_ABSENT if value is None else pb.GET_OUTCOME_HIT
     expected = pb.GetOrLeaseResponse(outcome=outcome, value=write.value)
-    assert await waiting == await cache.GetOrLease(request) == expected
+    waited = await waiting
+    waited.ClearField("waited")  # The write may have overtaken this call.
+    assert waited == await cache.GetOrLease(request) == expected
 
 
 @pytest.mark.parametrize("in_loader", [False, True])

@@ -167,6 +167,7 @@ export interface GetOrLeaseResponse {
   value: Buffer;
   leaseToken: Buffer;
   recentlyChanged: boolean;
+  waited: boolean;
 }
 
 export interface ReleaseLeaseRequest {
@@ -1350,7 +1351,7 @@ export const GetOrLeaseRequest: MessageFns<GetOrLeaseRequest> = {
 };
 
 function createBaseGetOrLeaseResponse(): GetOrLeaseResponse {
-  return { outcome: 0, value: Buffer.alloc(0), leaseToken: Buffer.alloc(0), recentlyChanged: false };
+  return { outcome: 0, value: Buffer.alloc(0), leaseToken: Buffer.alloc(0), recentlyChanged: false, waited: false };
 }
 
 export const GetOrLeaseResponse: MessageFns<GetOrLeaseResponse> = {
@@ -1366,6 +1367,9 @@ export const GetOrLeaseResponse: MessageFns<GetOrLeaseResponse> = {
     }
     if (message.recentlyChanged !== false) {
       writer.uint32(32).bool(message.recentlyChanged);
+    }
+    if (message.waited !== false) {
+      writer.uint32(40).bool(message.waited);
     }
     return writer;
   },
@@ -1415,6 +1419,14 @@ export const GetOrLeaseResponse: MessageFns<GetOrLeaseResponse> = {
             message.recentlyChanged = reader.bool();
             continue;
           }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.waited = reader.bool();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -1436,6 +1448,7 @@ export const GetOrLeaseResponse: MessageFns<GetOrLeaseResponse> = {
     message.value = object.value ?? Buffer.alloc(0);
     message.leaseToken = object.leaseToken ?? Buffer.alloc(0);
     message.recentlyChanged = object.recentlyChanged ?? false;
+    message.waited = object.waited ?? false;
     return message;
   },
 };

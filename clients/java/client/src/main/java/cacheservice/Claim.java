@@ -29,7 +29,7 @@ public final class Claim<T> implements AutoCloseable {
   private final CacheClient client;
   private final Cached<T> found;
   private final ByteString token;
-  private final boolean isRecentlyChanged;
+  private final boolean isRecentlyChanged, hasWaited;
   private final LocalLoads.Load localLoad;
   /** Null unless the load may outlast its caller. See {@link LateLoads}. */
   private final Context.CancellableContext detached;
@@ -48,6 +48,7 @@ public final class Claim<T> implements AutoCloseable {
     loaderContext = caller.context;
     token = response.getLeaseToken();
     isRecentlyChanged = response.getRecentlyChanged();
+    hasWaited = response.getWaited();
     isOpen.set(mustLoad());
     boolean detaches = mustLoad() && Nodes.timeLeft(caller.context, caller.lease()) < caller.lease() && client.lateLoads.areRecent(caller.key);
     detached = detaches ? client.nodes.detached(caller.context, caller.lease()) : null;
@@ -69,6 +70,12 @@ public final class Claim<T> implements AutoCloseable {
   }
 
   public boolean mustLoad() { return !token.isEmpty() || localLoad != null; }
+
+  /** Whether the value is that of another caller's load, for which this one has waited. */
+  public boolean hasWaited() { return hasWaited; }
+
+  /** Whether the load is to replace an entry that has expired or soon will. */
+  public boolean refreshes() { return mustLoad() && found != null; }
 
   /** The cached value, which is null if the row does not exist. It is an error to ask if {@link #mustLoad}. */
   public T value() {

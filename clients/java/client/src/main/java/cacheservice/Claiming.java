@@ -181,7 +181,7 @@ final class Claiming<T> {
     var entry = outcome.entry();
     var found = entry == null ? null
         : Values.decodeOrMiss(key, entry.getAbsent() ? GET_OUTCOME_ABSENT : GET_OUTCOME_HIT, entry.getValue(), options.codec);
-    if (found != null) deliver(new Claim<>(this, found, GetOrLeaseResponse.getDefaultInstance(), null));
+    if (found != null) deliver(new Claim<>(this, found, GetOrLeaseResponse.newBuilder().setWaited(true).build(), null));
     return found != null;
   }
 

@@ -47,22 +47,23 @@ final class CachedCall<Q, R> extends HeldCall<Q, R> {
     }
     if (claim == null) runHandler();
     else if (claim.mustLoad()) claim.context().run(this::runHandler);
-    else send(cached(claim.value()), "hit", "hit");
+    else send(cached(claim.value()), "hit", claim.hasWaited() ? "fwd=miss; collapsed" : "hit");
   }
 
   @Override CompletableFuture<Boolean> handlerEnded(Reply<R> reply) {
     if (claim == null) return completedFuture(send(reply, "bypass", "fwd=bypass"));
     var status = reply.status();
+    var forwarded = claim.refreshes() ? "fwd=stale" : "fwd=miss";
     if (status.isOk() || status.getCode() == Status.Code.NOT_FOUND && policy.cache.getNotFoundTtlSeconds() > 0 && reply.thrown() == null) {
       var ended = isPending ? claim.skip("the key's invalidation is pending") : claim.fill(reply.response());
-      return ended.thenApply(unused -> send(reply, "miss", "fwd=miss"));
+      return ended.thenApply(unused -> send(reply, "miss", forwarded));
     }
     // The nodes show the error to other callers, so a status goes without its message.
     boolean isException = status.getCode() == Status.Code.UNKNOWN && status.getCause() != null;
     var error = isException ? status.getCause() : status.getCode().toStatus().asRuntimeException();
     return claim.fail(error).thenApply(old -> {
-      if (old.isPresent()) return send(cached(old.get().value()), "stale", "fwd=stale");
-      return error instanceof LoadFailed nested ? refuse(nested) : send(reply, "miss", "fwd=miss");
+      if (old.isPresent()) return send(cached(old.get().value()), "stale", "fwd=stale; detail=fallback");
+      return error instanceof LoadFailed nested ? refuse(nested) : send(reply, "miss", forwarded);
     });
   }
 

@@ -24,6 +24,7 @@ final class MethodPolicy {
   private final FieldTemplate key;
   private final List<FieldTemplate> tags, removedKeys;
   private final Set<String> ignored = new HashSet<>(), vary = new TreeSet<>();
+  private final List<Condition> bypass = new ArrayList<>();
   /** What the stored responses begin with. */
   final byte[] mark;
 
@@ -50,6 +51,7 @@ final class MethodPolicy {
     tags = FieldTemplate.ofTags(request, cache.getTagsList());
     removedKeys = List.of();
     cache.getIgnoreList().forEach(name -> FieldTemplate.path(request, name, "`ignore`"));
+    cache.getBypassList().forEach(text -> bypass.add(Condition.parse(request, text)));
     ignored.addAll(cache.getIgnoreList());
     require(cache.getPublic() == (cache.getVaryCount() == 0),
         "state either `public: true`, if every caller may see the response, or `vary` with the headers that identify the caller");
@@ -104,6 +106,7 @@ final class MethodPolicy {
 
   /** Returns null if the call must bypass the cache. */
   String keyOf(Message request, Metadata headers) {
+    for (var condition : bypass) if (condition.holds(request)) return null;
     if (!key.hasDigest) {
       return hasUnknownFields(request, "") ? null : key.template.ownKey(key.inKey(request, ""));
     }
