@@ -26,6 +26,7 @@ from cacheservice.tools.traces.request import (
     Request,
     lines_of,
     quote_line,
+    split_lines,
 )
 from cacheservice.tools.traces.research import ARC, CACHELIB, LIRS, ORACLE_GENERAL, TWITTER
 from cacheservice.util.text_files import NotText, decode_text
@@ -172,8 +173,9 @@ def _first_mismatch(head: bytes) -> str:
     """Describes the first line that does not match the format of line 1, for an error; "" if all match."""
     lines = lines_of(head)
     possible = [each for each in FORMATS.values() if lines and each.matches(lines[0].encode())]
-    for number, line in enumerate(lines, 1):
+    for line in lines:
         if not any(each.matches(line.encode()) for each in possible):
+            number = split_lines(head).index(line) + 1
             return f", line {number}: {quote_line(line)}"
     return ""
 

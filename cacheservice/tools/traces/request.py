@@ -79,6 +79,10 @@ def quote_line(line: str) -> str:
     return repr(line.rstrip("\n")[:_SHOWN_CHARACTERS])
 
 
+def split_lines(head: bytes) -> list[str]:
+    return re.split(r"\r\n?|\n", head.decode(ENCODING, "replace"))
+
+
 def lines_of(head: bytes) -> list[str]:
     """Returns the complete lines at the beginning of a log, or a single one that is cut off.
 
@@ -86,7 +90,7 @@ def lines_of(head: bytes) -> list[str]:
     """
     if b"\0" in head:
         return []
-    *lines, last = re.split(r"\r\n?|\n", head.decode(ENCODING, "replace"))
+    *lines, last = split_lines(head)
     return list(filter(str.strip, lines)) or list(filter(str.strip, [last]))
 
 

@@ -282,7 +282,7 @@ def test_a_node_that_dies_does_not_end_it(tmp_path: Path) -> None:
         (["--plot", "load.svg"], 2, "--plot"),
         (["--plot", "/no/such/folder/load.png"], 2, "--plot"),
         (["--trace", "/no/such/log"], 2, "--trace"),
-        (["--trace", __file__], 2, "line 1"),
+        (["--trace", __file__], 2, "none of the formats"),
         (["--trace", __file__, "--keys", "5"], 2, "--keys"),
         (["--trace", __file__, "--mix", "1:1"], 2, "--mix"),
         (["--trace", __file__, "--batch", "2"], 2, "--batch"),

@@ -205,6 +205,11 @@ def test_a_log_that_was_stopped_within_a_line_ends_before_it(tmp_path: Path, nam
     assert list(read_trace(write(tmp_path / "log", content + begun))) == requests
 
 
+def test_empty_lines_count_in_the_number_of_a_wrong_one(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="line 4: 'some prose'"):
+        list(read_trace(write(tmp_path / "log", "\na\n\nsome prose\n")))
+
+
 def test_an_empty_log_has_no_requests(tmp_path: Path) -> None:
     assert list(read_trace(write(tmp_path / "log", ""))) == []
 
