@@ -9,6 +9,7 @@ from typing import Any
 from zlib import crc32
 
 from cacheservice.errors import InvalidArgument, format_key
+from cacheservice.keys import namespace_of
 
 
 class JournalMode(IntEnum):
@@ -84,6 +85,8 @@ class NamespacePolicy:
     """Whether all operations on a key are linearizable, and entries are never evicted."""
     is_noeviction: bool = False
     """Whether writes are refused when the namespace's memory is full, so that entries are never evicted."""
+    near_cache: bool = False
+    """Whether clients keep exact copies, for whose recalls writes wait."""
     counter_refusal: str = ""
     """If set, counters, rate limits and locks are refused. It completes the message "key must be"."""
     nx_refusal: str = ""
@@ -159,6 +162,12 @@ class Namespaces:
         others = [name for name, each in self.by_name.items() if each.is_retained != default]
         return crc32(ascii((default, sorted(others))).encode()) or 1
 
+    def near_cache_names(self) -> frozenset[str]:
+        """Returns the namespaces whose `near_cache` differs from the default's, and "" if that is true."""
+        default = self.default.near_cache
+        names = [name for name, each in self.by_name.items() if each.near_cache != default]
+        return frozenset([*names, ""] if default else names)
+
     def noeviction_names(self, prefix: str = "") -> list[str]:
         """Returns the volatile `noeviction` namespaces that may have the prefix; "" is the default one."""
         names = [name for name in self.by_name if f"{name}:".startswith(prefix[: len(name) + 1])]
@@ -225,6 +234,16 @@ class Namespaces:
     def awaits_disk(self, key: str) -> bool:
         """Whether writes of the key are acknowledged only once they are on the disk."""
         return self.of(key).journal is JournalMode.WRITE
+
+    def wait_class(self, key: str) -> str:
+        """Returns a text that differs for keys whose operations must not share a message, and so a wait.
+
+        Even reads of strict keys wait for replicas. Writes wait for the near caches of their own namespace.
+        """
+        policy = self.of(key)
+        if policy.near_cache:
+            return f" near {namespace_of(key)}:"
+        return " strict" if policy.is_strict else ""
 
     def of(self, key: str) -> NamespacePolicy:
         """Returns the policy for `key`; its namespace is the part before the first ":"."""

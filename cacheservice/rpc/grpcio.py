@@ -437,7 +437,8 @@ class _PipelinedCall:
         refusal = None if shed is None or expected < MIN_SHED_SECONDS else shed(request, waited, expected)
         response = refusal or self._pipeline.begin(request)
         if isinstance(response, bytes):
-            self.send(response)
+            if response:
+                self.send(response)
             if tracker is not None:
                 tracker.finish(request, arrived, waited)
             return

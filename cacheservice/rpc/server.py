@@ -229,7 +229,7 @@ class Pipeline:
     ) -> None:
         self.on_end = on_end
         self.begin = begin
-        """Starts one request. The server calls it in the order of arrival."""
+        """Starts one request. The server calls it in the order of arrival, and sends no empty response."""
         self.read = read
         """Returns the only request of a message without the method's parser, or None if it cannot."""
         self.split = split

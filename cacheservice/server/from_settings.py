@@ -135,6 +135,7 @@ def _policy(node: Settings, namespace: str) -> NamespacePolicy:
         is_compressed=settings.compression == "dictionary",
         is_strict=is_strict,
         is_noeviction=settings.policy == "noeviction",
+        near_cache=settings.near_cache and not is_strict,
     )
 
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63\x61\x63heservice/v1/cluster.proto\x12\x0f\x63\x61\x63heservice.v1\"\x11\n\x0f\x44\x65scribeRequest\"\xc8\x02\n\x06Member\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12+\n\x05state\x18\x03 \x01(\x0e\x32\x1c.cacheservice.v1.MemberState\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x16\n\x0e\x66\x61ilure_domain\x18\x05 \x01(\t\x12\x0e\n\x06weight\x18\x06 \x01(\r\x12\x0f\n\x07version\x18\x07 \x01(\t\x12\x13\n\x0bincarnation\x18\x08 \x01(\x04\x12+\n\x05phase\x18\t \x01(\x0e\x32\x1c.cacheservice.v1.MemberPhase\x12\x0e\n\x06reason\x18\n \x01(\t\x12\x15\n\rvirtual_nodes\x18\x0b \x01(\r\x12\x1a\n\x12replication_factor\x18\x0c \x01(\r\x12\x10\n\x08protocol\x18\r \x01(\r\x12\x11\n\tcolocated\x18\x0e \x03(\t\"\xe4\x02\n\x08Topology\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x12\n\nring_epoch\x18\x02 \x01(\x06\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x15\n\rvirtual_nodes\x18\x04 \x01(\r\x12\x1a\n\x12replication_factor\x18\x05 \x01(\r\x12(\n\x07members\x18\x06 \x03(\x0b\x32\x17.cacheservice.v1.Member\x12/\n\x0eprotected_keys\x18\x07 \x01(\x0b\x32\x17.cacheservice.v1.KeySet\x12\x16\n\x0elacks_majority\x18\x08 \x01(\x08\x12.\n\rretained_keys\x18\t \x01(\x0b\x32\x17.cacheservice.v1.KeySet\x12\x30\n\x07origins\x18\n \x03(\x0b\x32\x1f.cacheservice.v1.OriginSettings\x12\x17\n\x0floading_clients\x18\x0b \x01(\r\"b\n\x0eOriginSettings\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nnamespaces\x18\x02 \x03(\t\x12\x1c\n\x14max_concurrent_loads\x18\x03 \x01(\rJ\x04\x08\x04\x10\x05R\nload_brake\"0\n\x06KeySet\x12\x12\n\nby_default\x18\x01 \x01(\x08\x12\x12\n\nexceptions\x18\x02 \x03(\t\"?\n\x10\x44\x65scribeResponse\x12+\n\x08topology\x18\x01 \x01(\x0b\x32\x19.cacheservice.v1.Topology\"\x16\n\x14WatchTopologyRequest\"D\n\x15WatchTopologyResponse\x12+\n\x08topology\x18\x01 \x01(\x0b\x32\x19.cacheservice.v1.Topology*\xd9\x01\n\x0bMemberState\x12\x1c\n\x18MEMBER_STATE_UNSPECIFIED\x10\x00\x12\x16\n\x12MEMBER_STATE_ALIVE\x10\x01\x12\x18\n\x14MEMBER_STATE_SUSPECT\x10\x02\x12\x18\n\x14MEMBER_STATE_LEAVING\x10\x03\x12\x15\n\x11MEMBER_STATE_LEFT\x10\x04\x12\x15\n\x11MEMBER_STATE_DEAD\x10\x05\x12\x18\n\x14MEMBER_STATE_JOINING\x10\x06\x12\x18\n\x14MEMBER_STATE_WARMING\x10\x07*\x93\x01\n\x0bMemberPhase\x12\x1c\n\x18MEMBER_PHASE_UNSPECIFIED\x10\x00\x12\x18\n\x14MEMBER_PHASE_JOINING\x10\x01\x12\x18\n\x14MEMBER_PHASE_WARMING\x10\x02\x12\x18\n\x14MEMBER_PHASE_SERVING\x10\x03\x12\x18\n\x14MEMBER_PHASE_LEAVING\x10\x04\x32\xc3\x01\n\x0e\x43lusterService\x12O\n\x08\x44\x65scribe\x12 .cacheservice.v1.DescribeRequest\x1a!.cacheservice.v1.DescribeResponse\x12`\n\rWatchTopology\x12%.cacheservice.v1.WatchTopologyRequest\x1a&.cacheservice.v1.WatchTopologyResponse0\x01\x42\x33\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63\x61\x63heservice/v1/cluster.proto\x12\x0f\x63\x61\x63heservice.v1\"\x11\n\x0f\x44\x65scribeRequest\"\xc8\x02\n\x06Member\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12+\n\x05state\x18\x03 \x01(\x0e\x32\x1c.cacheservice.v1.MemberState\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x16\n\x0e\x66\x61ilure_domain\x18\x05 \x01(\t\x12\x0e\n\x06weight\x18\x06 \x01(\r\x12\x0f\n\x07version\x18\x07 \x01(\t\x12\x13\n\x0bincarnation\x18\x08 \x01(\x04\x12+\n\x05phase\x18\t \x01(\x0e\x32\x1c.cacheservice.v1.MemberPhase\x12\x0e\n\x06reason\x18\n \x01(\t\x12\x15\n\rvirtual_nodes\x18\x0b \x01(\r\x12\x1a\n\x12replication_factor\x18\x0c \x01(\r\x12\x10\n\x08protocol\x18\r \x01(\r\x12\x11\n\tcolocated\x18\x0e \x03(\t\"\x96\x03\n\x08Topology\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x12\n\nring_epoch\x18\x02 \x01(\x06\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x15\n\rvirtual_nodes\x18\x04 \x01(\r\x12\x1a\n\x12replication_factor\x18\x05 \x01(\r\x12(\n\x07members\x18\x06 \x03(\x0b\x32\x17.cacheservice.v1.Member\x12/\n\x0eprotected_keys\x18\x07 \x01(\x0b\x32\x17.cacheservice.v1.KeySet\x12\x16\n\x0elacks_majority\x18\x08 \x01(\x08\x12.\n\rretained_keys\x18\t \x01(\x0b\x32\x17.cacheservice.v1.KeySet\x12\x30\n\x07origins\x18\n \x03(\x0b\x32\x1f.cacheservice.v1.OriginSettings\x12\x17\n\x0floading_clients\x18\x0b \x01(\r\x12\x30\n\x0fnear_cache_keys\x18\x0c \x01(\x0b\x32\x17.cacheservice.v1.KeySet\"b\n\x0eOriginSettings\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nnamespaces\x18\x02 \x03(\t\x12\x1c\n\x14max_concurrent_loads\x18\x03 \x01(\rJ\x04\x08\x04\x10\x05R\nload_brake\"0\n\x06KeySet\x12\x12\n\nby_default\x18\x01 \x01(\x08\x12\x12\n\nexceptions\x18\x02 \x03(\t\"?\n\x10\x44\x65scribeResponse\x12+\n\x08topology\x18\x01 \x01(\x0b\x32\x19.cacheservice.v1.Topology\"\x16\n\x14WatchTopologyRequest\"D\n\x15WatchTopologyResponse\x12+\n\x08topology\x18\x01 \x01(\x0b\x32\x19.cacheservice.v1.Topology*\xd9\x01\n\x0bMemberState\x12\x1c\n\x18MEMBER_STATE_UNSPECIFIED\x10\x00\x12\x16\n\x12MEMBER_STATE_ALIVE\x10\x01\x12\x18\n\x14MEMBER_STATE_SUSPECT\x10\x02\x12\x18\n\x14MEMBER_STATE_LEAVING\x10\x03\x12\x15\n\x11MEMBER_STATE_LEFT\x10\x04\x12\x15\n\x11MEMBER_STATE_DEAD\x10\x05\x12\x18\n\x14MEMBER_STATE_JOINING\x10\x06\x12\x18\n\x14MEMBER_STATE_WARMING\x10\x07*\x93\x01\n\x0bMemberPhase\x12\x1c\n\x18MEMBER_PHASE_UNSPECIFIED\x10\x00\x12\x18\n\x14MEMBER_PHASE_JOINING\x10\x01\x12\x18\n\x14MEMBER_PHASE_WARMING\x10\x02\x12\x18\n\x14MEMBER_PHASE_SERVING\x10\x03\x12\x18\n\x14MEMBER_PHASE_LEAVING\x10\x04\x32\xc3\x01\n\x0e\x43lusterService\x12O\n\x08\x44\x65scribe\x12 .cacheservice.v1.DescribeRequest\x1a!.cacheservice.v1.DescribeResponse\x12`\n\rWatchTopology\x12%.cacheservice.v1.WatchTopologyRequest\x1a&.cacheservice.v1.WatchTopologyResponse0\x01\x42\x33\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,26 +32,26 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'cacheservice.v1.cluster_pb2
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017cacheservice.v1P\001Z\036cacheservice/v1;cacheservicev1'
-  _globals['_MEMBERSTATE']._serialized_start=1069
-  _globals['_MEMBERSTATE']._serialized_end=1286
-  _globals['_MEMBERPHASE']._serialized_start=1289
-  _globals['_MEMBERPHASE']._serialized_end=1436
+  _globals['_MEMBERSTATE']._serialized_start=1119
+  _globals['_MEMBERSTATE']._serialized_end=1336
+  _globals['_MEMBERPHASE']._serialized_start=1339
+  _globals['_MEMBERPHASE']._serialized_end=1486
   _globals['_DESCRIBEREQUEST']._serialized_start=50
   _globals['_DESCRIBEREQUEST']._serialized_end=67
   _globals['_MEMBER']._serialized_start=70
   _globals['_MEMBER']._serialized_end=398
   _globals['_TOPOLOGY']._serialized_start=401
-  _globals['_TOPOLOGY']._serialized_end=757
-  _globals['_ORIGINSETTINGS']._serialized_start=759
-  _globals['_ORIGINSETTINGS']._serialized_end=857
-  _globals['_KEYSET']._serialized_start=859
-  _globals['_KEYSET']._serialized_end=907
-  _globals['_DESCRIBERESPONSE']._serialized_start=909
-  _globals['_DESCRIBERESPONSE']._serialized_end=972
-  _globals['_WATCHTOPOLOGYREQUEST']._serialized_start=974
-  _globals['_WATCHTOPOLOGYREQUEST']._serialized_end=996
-  _globals['_WATCHTOPOLOGYRESPONSE']._serialized_start=998
-  _globals['_WATCHTOPOLOGYRESPONSE']._serialized_end=1066
-  _globals['_CLUSTERSERVICE']._serialized_start=1439
-  _globals['_CLUSTERSERVICE']._serialized_end=1634
+  _globals['_TOPOLOGY']._serialized_end=807
+  _globals['_ORIGINSETTINGS']._serialized_start=809
+  _globals['_ORIGINSETTINGS']._serialized_end=907
+  _globals['_KEYSET']._serialized_start=909
+  _globals['_KEYSET']._serialized_end=957
+  _globals['_DESCRIBERESPONSE']._serialized_start=959
+  _globals['_DESCRIBERESPONSE']._serialized_end=1022
+  _globals['_WATCHTOPOLOGYREQUEST']._serialized_start=1024
+  _globals['_WATCHTOPOLOGYREQUEST']._serialized_end=1046
+  _globals['_WATCHTOPOLOGYRESPONSE']._serialized_start=1048
+  _globals['_WATCHTOPOLOGYRESPONSE']._serialized_end=1116
+  _globals['_CLUSTERSERVICE']._serialized_start=1489
+  _globals['_CLUSTERSERVICE']._serialized_end=1684
 # @@protoc_insertion_point(module_scope)

@@ -211,6 +211,7 @@ class Topology(_message.Message):
     RETAINED_KEYS_FIELD_NUMBER: _builtins.int
     ORIGINS_FIELD_NUMBER: _builtins.int
     LOADING_CLIENTS_FIELD_NUMBER: _builtins.int
+    NEAR_CACHE_KEYS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster's name; nodes of other clusters are refused."""
     ring_epoch: _builtins.int
@@ -251,6 +252,10 @@ class Topology(_message.Message):
         that no other names.
         """
 
+    @_builtins.property
+    def near_cache_keys(self) -> Global___KeySet:
+        """The keys of namespaces with near_cache = true, of which clients that route by the ring keep exact copies."""
+
     def __init__(
         self,
         *,
@@ -265,10 +270,11 @@ class Topology(_message.Message):
         retained_keys: Global___KeySet | None = ...,
         origins: _abc.Iterable[Global___OriginSettings] | None = ...,
         loading_clients: _builtins.int = ...,
+        near_cache_keys: Global___KeySet | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["protected_keys", b"protected_keys", "retained_keys", b"retained_keys"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["near_cache_keys", b"near_cache_keys", "protected_keys", b"protected_keys", "retained_keys", b"retained_keys"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "lacks_majority", b"lacks_majority", "loading_clients", b"loading_clients", "members", b"members", "node_id", b"node_id", "origins", b"origins", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "retained_keys", b"retained_keys", "ring_epoch", b"ring_epoch", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "lacks_majority", b"lacks_majority", "loading_clients", b"loading_clients", "members", b"members", "near_cache_keys", b"near_cache_keys", "node_id", b"node_id", "origins", b"origins", "protected_keys", b"protected_keys", "replication_factor", b"replication_factor", "retained_keys", b"retained_keys", "ring_epoch", b"ring_epoch", "virtual_nodes", b"virtual_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2064,10 +2064,206 @@ class ExchangeResponse(_message.Message):
 Global___ExchangeResponse: _TypeAlias = ExchangeResponse  # noqa: Y015
 
 @_typing.final
+class HoldRequest(_message.Message):
+    """A message of a near cache. Its parts apply in this order: `confirmed`, `uses`, `release`, and then the request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
+    USES_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.int
+    """Not 0: asks for the leases, and for copies of `reads`. The node responds at once, with the same id. A message with
+    0 gets no response.
+    """
+    confirmed: _builtins.int
+    """The number of the last Recall whose copies the caller has dropped."""
+    release: _builtins.bool
+    """True: the caller has dropped all copies and leases of this stream, and will close it. Writes stop waiting for it."""
+    holder: _builtins.str
+    """In the first message: how operators know this process, as "host/pid". The first 100 characters are kept."""
+    @_builtins.property
+    def reads(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyOperation]:
+        """Up to 1,000 reads: `get`, or a `collection` operation that reads one key. Of a `get`, only the key counts, and
+        whether it has `lease`: it then gets no copy of a MISS, and never a lease to load.
+        """
+
+    @_builtins.property
+    def uses(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopyUse]:
+        """The reads that copies have served since they were last reported; up to 1,000."""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.int = ...,
+        reads: _abc.Iterable[Global___KeyOperation] | None = ...,
+        confirmed: _builtins.int = ...,
+        uses: _abc.Iterable[Global___CopyUse] | None = ...,
+        release: _builtins.bool = ...,
+        holder: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed", b"confirmed", "holder", b"holder", "reads", b"reads", "release", b"release", "request_id", b"request_id", "uses", b"uses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldRequest: _TypeAlias = HoldRequest  # noqa: Y015
+
+@_typing.final
+class CopyUse(_message.Message):
+    """Reads that a copy has served. They count in the node's statistics, and as a use of the entry."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The copy's key."""
+    reads: _builtins.int
+    """How many."""
+    missing: _builtins.bool
+    """True: the copy is that of a MISS, or of a collection that does not exist."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+        reads: _builtins.int = ...,
+        missing: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "missing", b"missing", "reads", b"reads"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyUse: _TypeAlias = CopyUse  # noqa: Y015
+
+@_typing.final
+class HoldResponse(_message.Message):
+    """A message to a near cache. Apply `recall` first, then the copies, and then the leases."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    RECALL_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    EXACT_LEASE_MS_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.int
+    """That of the request; 0 if this message has only a recall."""
+    lease_ms: _builtins.int
+    """For so many milliseconds from the sending of the request, this stream's copies that are not exact may be served.
+    0 grants nothing, and takes nothing away.
+    """
+    exact_lease_ms: _builtins.int
+    """The same for its exact copies."""
+    @_builtins.property
+    def recall(self) -> Global___Recall:
+        """Present: drop these copies, and then send its number as `confirmed`."""
+
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Copy]:
+        """One for each of the first reads, in order. The others did not fit, or the node grants nothing now."""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.int = ...,
+        recall: Global___Recall | None = ...,
+        lease_ms: _builtins.int = ...,
+        exact_lease_ms: _builtins.int = ...,
+        copies: _abc.Iterable[Global___Copy] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "exact_lease_ms", b"exact_lease_ms", "lease_ms", b"lease_ms", "recall", b"recall", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HoldResponse: _TypeAlias = HoldResponse  # noqa: Y015
+
+@_typing.final
+class Recall(_message.Message):
+    """Takes copies back, because their entries have changed or gone. Expiry is not reported."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    ALL_FIELD_NUMBER: _builtins.int
+    ENDS_LEASES_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Counts up from 1."""
+    all: _builtins.bool
+    """True: all copies of this stream."""
+    ends_leases: _builtins.bool
+    """True: the stream's leases have ended, whatever the caller's clocks say. Later recalls come with the next leases."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The keys, each with all copies of reads of it."""
+
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        all: _builtins.bool = ...,
+        ends_leases: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "ends_leases", b"ends_leases", "keys", b"keys", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Recall: _TypeAlias = Recall  # noqa: Y015
+
+@_typing.final
+class Copy(_message.Message):
+    """The result of a read, which the caller may keep until it is recalled."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULT_FIELD_NUMBER: _builtins.int
+    KEEP_MS_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
+    keep_ms: _builtins.int
+    """The copy ends so many milliseconds after the sending of the request; 0 for never. That is before the entry expires
+    if it may be refreshed early.
+    """
+    exact: _builtins.bool
+    """True: the key's namespace has near_cache = true, and only exact_lease_ms lets the copy be served."""
+    @_builtins.property
+    def result(self) -> Global___KeyResult:
+        """A HIT, ABSENT or MISS, or the response of a collection. Absent if the node grants no copy, as of a stale value or
+        a strict key, or for any error: read the key in the ordinary way.
+        """
+
+    def __init__(
+        self,
+        *,
+        result: Global___KeyResult | None = ...,
+        keep_ms: _builtins.int = ...,
+        exact: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact", b"exact", "keep_ms", b"keep_ms", "result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Copy: _TypeAlias = Copy  # noqa: Y015
+
+@_typing.final
 class TrackRequest(_message.Message):
-    """Makes the node track the stream's later reads for a near cache: GetColumns without values_only, and reads of
-    collections with for_copy. It reports the next change of each such key once, in Changes. That includes eviction and
-    invalidations by tag or prefix, but not expiry.
+    """For a near cache that cannot reach the primaries, and so cannot use Hold. Makes the node track the stream's later
+    reads: GetColumns without values_only, and reads of collections with for_copy. It reports the next change of each
+    such key once, in Changes. That includes eviction and invalidations by tag or prefix, but not expiry.
 
     Each TrackRequest is answered with Changes, which has all that the node has noted so far, and then a TrackResponse.
     Only the fields of the first count. It is refused with RESOURCE_EXHAUSTED beyond about 30,000 streams.
@@ -2078,9 +2274,7 @@ class TrackRequest(_message.Message):
     PREFIXES_FIELD_NUMBER: _builtins.int
     THIS_NODE_ONLY_FIELD_NUMBER: _builtins.int
     this_node_only: _builtins.bool
-    """True: the caller reads keys from their primaries, so the node need not follow the other nodes' changes. A key
-    with another primary is reported as changed at once.
-    """
+    """Ignored."""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only keys with these prefixes are tracked, as in WatchRequest."""

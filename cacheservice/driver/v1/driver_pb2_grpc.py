@@ -41,6 +41,11 @@ class DriverServiceStub(object):
                 request_serializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.ExchangeRequest.SerializeToString,
                 response_deserializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.ExchangeResponse.FromString,
                 _registered_method=True)
+        self.Hold = channel.stream_stream(
+                '/cacheservice.driver.v1.DriverService/Hold',
+                request_serializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.HoldRequest.SerializeToString,
+                response_deserializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.HoldResponse.FromString,
+                _registered_method=True)
         self.RenewLeases = channel.unary_unary(
                 '/cacheservice.driver.v1.DriverService/RenewLeases',
                 request_serializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.RenewLeasesRequest.SerializeToString,
@@ -113,6 +118,17 @@ class DriverServiceServicer(object):
         drains: batches without a response were not executed.
 
         tests/e2e/go_client/main.go has an example in Go.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Hold(self, request_iterator, context):
+        """The stream of a near cache to one node, which grants copies of the keys whose primary it is, and recalls them.
+        Both sides apply the messages in order. See "Near caches" in clients/conformance/PROTOCOL.md.
+
+        Ends with OK when the node drains, with UNAUTHENTICATED once the caller's credentials are revoked, and with
+        RESOURCE_EXHAUSTED beyond about 30,000 streams.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -213,6 +229,11 @@ def add_DriverServiceServicer_to_server(servicer, server):
                     request_deserializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.ExchangeRequest.FromString,
                     response_serializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.ExchangeResponse.SerializeToString,
             ),
+            'Hold': grpc.stream_stream_rpc_method_handler(
+                    servicer.Hold,
+                    request_deserializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.HoldRequest.FromString,
+                    response_serializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.HoldResponse.SerializeToString,
+            ),
             'RenewLeases': grpc.unary_unary_rpc_method_handler(
                     servicer.RenewLeases,
                     request_deserializer=cacheservice_dot_driver_dot_v1_dot_driver__pb2.RenewLeasesRequest.FromString,
@@ -297,6 +318,33 @@ class DriverService(object):
             '/cacheservice.driver.v1.DriverService/Exchange',
             cacheservice_dot_driver_dot_v1_dot_driver__pb2.ExchangeRequest.SerializeToString,
             cacheservice_dot_driver_dot_v1_dot_driver__pb2.ExchangeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Hold(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/cacheservice.driver.v1.DriverService/Hold',
+            cacheservice_dot_driver_dot_v1_dot_driver__pb2.HoldRequest.SerializeToString,
+            cacheservice_dot_driver_dot_v1_dot_driver__pb2.HoldResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -54,6 +54,13 @@ class DriverServiceStub:
 
     tests/e2e/go_client/main.go has an example in Go.
     """
+    Hold: _grpc.StreamStreamMultiCallable[_driver_pb2.HoldRequest, _driver_pb2.HoldResponse]
+    """The stream of a near cache to one node, which grants copies of the keys whose primary it is, and recalls them.
+    Both sides apply the messages in order. See "Near caches" in clients/conformance/PROTOCOL.md.
+
+    Ends with OK when the node drains, with UNAUTHENTICATED once the caller's credentials are revoked, and with
+    RESOURCE_EXHAUSTED beyond about 30,000 streams.
+    """
     RenewLeases: _grpc.UnaryUnaryMultiCallable[_driver_pb2.RenewLeasesRequest, _driver_pb2.RenewLeasesResponse]
     """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
     takes the loader for dead. Idempotent.
@@ -106,6 +113,13 @@ class DriverServiceAsyncStub(DriverServiceStub):
     drains: batches without a response were not executed.
 
     tests/e2e/go_client/main.go has an example in Go.
+    """
+    Hold: _aio.StreamStreamMultiCallable[_driver_pb2.HoldRequest, _driver_pb2.HoldResponse]  # type: ignore[assignment]
+    """The stream of a near cache to one node, which grants copies of the keys whose primary it is, and recalls them.
+    Both sides apply the messages in order. See "Near caches" in clients/conformance/PROTOCOL.md.
+
+    Ends with OK when the node drains, with UNAUTHENTICATED once the caller's credentials are revoked, and with
+    RESOURCE_EXHAUSTED beyond about 30,000 streams.
     """
     RenewLeases: _aio.UnaryUnaryMultiCallable[_driver_pb2.RenewLeasesRequest, _driver_pb2.RenewLeasesResponse]  # type: ignore[assignment]
     """Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
@@ -162,6 +176,19 @@ class DriverServiceServicer(metaclass=_abc_1.ABCMeta):
         drains: batches without a response were not executed.
 
         tests/e2e/go_client/main.go has an example in Go.
+        """
+
+    @_abc_1.abstractmethod
+    def Hold(
+        self,
+        request_iterator: _MaybeAsyncIterator[_driver_pb2.HoldRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_driver_pb2.HoldResponse], _abc.AsyncIterator[_driver_pb2.HoldResponse]]:
+        """The stream of a near cache to one node, which grants copies of the keys whose primary it is, and recalls them.
+        Both sides apply the messages in order. See "Near caches" in clients/conformance/PROTOCOL.md.
+
+        Ends with OK when the node drains, with UNAUTHENTICATED once the caller's credentials are revoked, and with
+        RESOURCE_EXHAUSTED beyond about 30,000 streams.
         """
 
     @_abc_1.abstractmethod

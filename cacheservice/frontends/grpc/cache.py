@@ -8,6 +8,7 @@ from typing import Any, TypeAlias
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.grpc.exchange import Exchange
+from cacheservice.frontends.grpc.hold import HoldStream
 from cacheservice.frontends.grpc.unary import KeyServicer, caller_of, client_of
 from cacheservice.rpc.server import Context, Pipeline, PipelineContext, time_left_ms
 from cacheservice.server.codecs import decode, encode
@@ -94,6 +95,10 @@ class CacheServicer(KeyServicer):
 
     def Exchange(self, context: PipelineContext) -> Pipeline:
         return self._exchange.open(context)
+
+    def Hold(self, context: PipelineContext) -> Pipeline:
+        stream = HoldStream(self._gateway, self._bounds, context)
+        return Pipeline(stream.receive, on_end=stream.close)
 
     async def RenewLeases(
         self, request: driver_pb2.RenewLeasesRequest, context: Context

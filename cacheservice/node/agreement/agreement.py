@@ -134,6 +134,7 @@ class Agreement:
         self._vote = Vote() if storage is None else storage.vote
         self._retention_digest = namespaces.retention_digest()
         self._noeviction_digest = namespaces.noeviction_digest()
+        self._near_cache_names = namespaces.near_cache_names()
         self._siblings = Siblings(peers.node_id)
         self._confirmed_at: dict[str, int] = {}
         """By member, when the message was sent whose response has last confirmed this term."""
@@ -360,6 +361,7 @@ class Agreement:
             resumed_process=self.recovered.resumed_process,
             awaited=self.recovered.awaited if is_waiting else frozenset(),
             noeviction_digest=self._noeviction_digest,
+            near_cache_names=self._near_cache_names,
             has_noeviction_entries=self.recovered.has_noeviction_entries,
             away_ms=self.absences.away_ms(),
             view_digest=self._peers.view.digest,

@@ -21,12 +21,15 @@ class PeerReports:
         """The nodes whose last status reported a failing or slow disk. Only operators are told."""
         self.retention_digests: dict[str, int] = {}
         """The latest `Status.retention_digest` of each other node."""
+        self.near_cache_names: dict[str, tuple[int, frozenset[str]]] = {}
+        """The latest `Status.process` and `Status.near_cache_names` of each other node."""
         self._misconfigured: set[str] = set()
 
     def record(self, node_id: str, status: Status) -> None:
         self._compare_settings(node_id, status)
         self.dropped_for_room[node_id] = status.dropped_for_room
         self.retention_digests[node_id] = status.retention_digest
+        self.near_cache_names[node_id] = status.process, status.near_cache_names
         if status.full_namespaces:
             self.full_namespaces[node_id] = status.full_namespaces
         else:
@@ -42,7 +45,7 @@ class PeerReports:
         for node_id in self.dropped_for_room.keys() - known:
             del self.dropped_for_room[node_id]
         for node_id in self.retention_digests.keys() - known:
-            del self.retention_digests[node_id]
+            del self.retention_digests[node_id], self.near_cache_names[node_id]
         for node_id in self.full_namespaces.keys() - members:
             del self.full_namespaces[node_id]
 

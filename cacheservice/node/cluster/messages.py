@@ -162,6 +162,8 @@ class Status(NamedTuple):
     """A hash of which volatile namespaces never evict; 0 if there are none."""
     has_noeviction_entries: bool = False
     """Whether the node has restored all such entries that its last process had."""
+    near_cache_names: frozenset[str] = frozenset()
+    """The node's `Namespaces.near_cache_names`."""
 
     @property
     def takes_part(self) -> bool:

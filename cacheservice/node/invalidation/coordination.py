@@ -57,7 +57,7 @@ from cacheservice.node.invalidation.sender import Broadcast, RangeTombstoneSende
 from cacheservice.node.invalidation.sweeper import Sweeper
 from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.node.namespaces import Guarantee
-from cacheservice.node.observer import ClusterObserver
+from cacheservice.node.observer import ClusterObserver, RecallBarrier
 from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import CALLER
@@ -183,6 +183,7 @@ class Invalidations:
             self._sweeper.begin,
         )
         self.observer = ClusterObserver()
+        self.barrier = RecallBarrier()
         self._forward_timeout_ms = forward_timeout_ms
         self._ownership = ownership
         self._agreement = agreement
@@ -726,7 +727,9 @@ class Invalidations:
     async def _applied(
         self, removed: Counter[str], tombstones: Sequence[RangeTombstone], durable: Deferred[str] | None
     ) -> Applied:
-        """Waits for the disk, and returns this node's confirmation. Raises NotReady if the disk is slow."""
+        """Waits for near caches and the disk, and confirms. Raises NotReady if the disk is slow."""
+        if self.barrier.is_on:
+            await self.barrier.before_invalidation(tombstones)
         disk = self._shard.disk
         if durable is None:
             return Applied(removed, is_starting=not disk.is_open)

@@ -18,8 +18,10 @@ them a call gets RESOURCE_EXHAUSTED, unless the table says otherwise:
     watch events             32 MiB; the oldest become a gap
     topic messages           64 MiB, or 8 times max_value_bytes if that is more; the oldest become a gap
     lease waiters            half of max_in_flight; a plain read is answered without waiting
-    tracking clients         64 MiB; a near cache serves no copies
-    readers of keys          64 MiB; near caches and Redis clients drop their oldest copies
+    near caches              64 MiB; a further one keeps no copies
+    holders of keys          64 MiB; the oldest copies are recalled
+    tracking clients         64 MiB; a near cache behind a proxy serves no copies
+    readers of keys          64 MiB; these and Redis clients drop their oldest copies
     tracked keys             32 MiB; Redis clients drop their oldest copies
     uploads                  what clients may fill of the namespace's memory
     pinned collections       a quarter of max_memory; an export reads one large collection at a time

@@ -12,8 +12,8 @@ which keeps their order.
 
 A node holds calls only while it awaits another node's response, or if it held several the last time. So a
 single caller is not delayed. Batches, collections, transactions, reads with a lease, traced calls, values
-from 32 KiB, and keys that are strict or wait for the disk are never held. They still share messages between
-nodes. Strict keys are forwarded in messages of their own, and so are keys that wait for the disk.
+from 32 KiB, and keys that are strict or wait for the disk or for near caches are never held. They still share
+messages between nodes, but such keys only with others that wait for the same.
 
 A silent replica delays only the commits that need it. But a message has one response, so writes that are
 forwarded together wait for the slowest of their replicas. Forwarded reads travel in separate messages. An

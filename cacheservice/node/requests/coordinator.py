@@ -360,6 +360,8 @@ class Coordinator:
             return None
         if ownership.is_strict(key) or (shard.disk.has_journal and self._namespaces.awaits_disk(key)):
             return None
+        if kind != READ and self._primary.barrier.is_on and self._namespaces.of(key).near_cache:
+            return None
         holders = ownership.holders(key)
         if holders.primary != self._router.node_id:
             if budget.hops_left < MAX_HOPS or not self._router.may_retry(operation):

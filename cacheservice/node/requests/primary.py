@@ -38,7 +38,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers, RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred, then
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.observer import CommitObserver
+from cacheservice.node.observer import CommitObserver, RecallBarrier
 from cacheservice.node.operations import (
     EXCLUSIVE_LOCK,
     CollectionRead,
@@ -66,6 +66,7 @@ from cacheservice.node.replication.forked_writes import contested
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.replication.takeover import Acks, Reroute, Takeover
 from cacheservice.node.replication.window import SMALL_BYTES, Window
+from cacheservice.node.requests.barrier import after_recalls
 from cacheservice.node.requests.lock_guard import LockGuard
 from cacheservice.node.requests.routing import MAX_HOPS, mark_as_retry
 from cacheservice.node.requests.window_queue import Part
@@ -163,6 +164,7 @@ class Primary:
         self._replicator = replicator
         self._forked = replicator.forked
         self.observer = CommitObserver()
+        self.barrier = RecallBarrier()
         self.reroute: Reroute | None = None
         """Routes operations again after another node has taken over their keys. `Coordinator` sets it."""
         self.window: Window = replicator.window
@@ -192,9 +194,9 @@ class Primary:
         began = self._clock.now_ms()
         refusal = self._ownership.refusal() if began < budget.deadline else _too_late()
         if refusal is None and self._are_plain_writes(operations):
-            return self._apply_plain(budget, operations, began)
+            return self._after_recalls(budget, operations, self._apply_plain(budget, operations, began))
         if refusal is None and len(operations) == 1 and not isinstance(operations[0], Transaction):
-            return self._apply_alone(budget, operations, began)
+            return self._after_recalls(budget, operations, self._apply_alone(budget, operations, began))
         applied = _Applied(budget, operations, began, [])
         results = self._apply_batch(applied, refusal, max_charge)
         if applied.operations is operations:
@@ -312,7 +314,14 @@ class Primary:
             if len(applied.changes) == changes_before and self._needs_confirmation(operation, result):
                 self._add_confirmations(applied, position)
         applied.charge += room.used - room.written
-        return self._commit_results(applied)
+        return self._after_recalls(applied.budget, applied.operations, self._commit_results(applied))
+
+    def _after_recalls(
+        self, budget: RequestBudget, operations: Sequence[Operation], results: MaybeDeferred[list[Result]]
+    ) -> MaybeDeferred[list[Result]]:
+        if not self.barrier.is_on:
+            return results
+        return after_recalls(self.barrier, self._shard, budget, operations, results)
 
     def _apply_next(
         self, applied: _Applied, position: int, room: _ResponseRoom, refusal: CacheServiceError | None

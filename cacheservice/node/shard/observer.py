@@ -87,6 +87,10 @@ class HitVerifier:
         """Returns a lease if the caller of this hit is to load the value and compare it; otherwise None."""
         return None
 
+    def wants_next_hit(self, key: str, hits: int) -> bool:  # noqa: ARG002
+        """Is called with hits that a near cache has served. Returns whether the next should come here."""
+        return False
+
     def has_granted(self, key: str, token: bytes) -> bool:  # noqa: ARG002
         """Whether the token is that of a lease from `lease_for`."""
         return False

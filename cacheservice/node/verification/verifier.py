@@ -39,6 +39,7 @@ PATIENCE_MS: Final = 3_600_000
 REVIEW_MS: Final = 1_000
 """Interval at which the verifications in progress are compared with the store."""
 REVIEWS_PER_STEP: Final = 40
+MAX_SAMPLED: Final = 100
 
 
 class Verdict(IntEnum):
@@ -108,6 +109,8 @@ class Verifier(HitVerifier):
         self._first_loads = LoadLimits(namespaces, _half_rate)
         self._second_loads = LoadLimits(namespaces, _half_rate)
         self._unreviewed: list[str] = []
+        self._sampled: dict[str, bool] = {}
+        """The keys of which a hit in a near cache was sampled. Their next hit here stands in for it."""
         self._checks: BudgetedTable[str, _Check] = BudgetedTable(
             budgets, "verifications", MAX_CHECK_BYTES, self._evict
         )
@@ -125,7 +128,7 @@ class Verifier(HitVerifier):
         check = self._checks.rows.get(key)
         if check is not None and not self._review(key, check, packed, now):
             check = None
-        is_sampled = self._random.random() < share
+        is_sampled = self._sampled.pop(key, False) or self._random.random() < share
         if check is not None:
             if is_sampled and shard.loading.admits_verification(key, self._first_loads.of(key), now):
                 check.hits += 1
@@ -141,6 +144,17 @@ class Verifier(HitVerifier):
             self._checks.put(key, check, key, size)
             self._checks.trim()
         return lease
+
+    def wants_next_hit(self, key: str, hits: int) -> bool:
+        share, check = self._namespaces.of(key).verify, self._checks.rows.get(key)
+        if check is not None:
+            return check.stage is _Stage.SECOND_LOAD
+        if not share or self._random.random() < (1 - share) ** hits:
+            return False
+        if len(self._sampled) >= MAX_SAMPLED:
+            del self._sampled[next(iter(self._sampled))]
+        self._sampled[key] = True
+        return True
 
     def has_granted(self, key: str, token: bytes) -> bool:
         check = self._checks.rows.get(key)

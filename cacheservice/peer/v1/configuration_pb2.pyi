@@ -1094,6 +1094,7 @@ class NodeStatus(_message.Message):
     DROPPED_NOEVICTION_WRITES_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
     DELAYED_MS_FIELD_NUMBER: _builtins.int
+    NEAR_CACHE_NAMES_FIELD_NUMBER: _builtins.int
     process: _builtins.int
     """Its MemberRecord.process."""
     disk: _builtins.int
@@ -1232,6 +1233,10 @@ class NodeStatus(_message.Message):
         minority without them.
         """
 
+    @_builtins.property
+    def near_cache_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The namespaces whose setting near_cache differs from that of the top level, and "" if that is true."""
+
     def __init__(
         self,
         *,
@@ -1285,10 +1290,11 @@ class NodeStatus(_message.Message):
         dropped_noeviction_writes: _builtins.bool = ...,
         missed: _builtins.bytes | None = ...,
         delayed_ms: _builtins.int = ...,
+        near_cache_names: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_missed", b"_missed", "estimate", b"estimate", "missed", b"missed", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_missed", b"_missed", "accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "copied", b"copied", "delayed_ms", b"delayed_ms", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "dropped_noeviction_writes", b"dropped_noeviction_writes", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_noeviction_entries", b"has_noeviction_entries", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "missed", b"missed", "moves_with", b"moves_with", "noeviction_digest", b"noeviction_digest", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_missed", b"_missed", "accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "copied", b"copied", "delayed_ms", b"delayed_ms", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "dropped_noeviction_writes", b"dropped_noeviction_writes", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_noeviction_entries", b"has_noeviction_entries", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "missed", b"missed", "moves_with", b"moves_with", "near_cache_names", b"near_cache_names", "noeviction_digest", b"noeviction_digest", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__missed: _TypeAlias = _typing.Literal["missed"]  # noqa: Y015
     _WhichOneofArgType__missed: _TypeAlias = _typing.Literal["_missed", b"_missed"]  # noqa: Y015

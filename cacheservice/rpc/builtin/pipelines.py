@@ -228,7 +228,8 @@ class PipelinedCall:
         refusal = None if shed is None or expected < MIN_SHED_SECONDS else shed(request, waited, expected)
         response = refusal or self._pipeline.begin(request)
         if isinstance(response, bytes):
-            self._stream.send(response, is_alone)
+            if response:
+                self._stream.send(response, is_alone)
             self._was_reply_large = len(response) >= LARGE_BYTES
             if self._was_reply_large and self._is_budgeted:  # Peers' replication must not wait.
                 self._step_queue.count_reply(len(response))

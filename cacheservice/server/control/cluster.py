@@ -71,6 +71,7 @@ class ClusterServicer:
             origins=self._origins,
             loading_clients=self._loading_clients() if self._has_limit else 0,
             retained_keys=pb.KeySet(**self._keys_with(lambda policy: policy.is_retained)),
+            near_cache_keys=pb.KeySet(**self._keys_with(lambda policy: policy.near_cache)),
             lacks_majority=self._node.agreement.lacks_majority,
         )
         topology.MergeFromString(self._encoded_members())

@@ -26,6 +26,9 @@ OTHERS: Final = "*"
 """Name under which all namespaces or callers without counters of their own are counted."""
 WRITE: Final = -1
 DELETE: Final = -2
+LOCAL_HIT: Final = -3
+LOCAL_MISS: Final = -4
+"""Reads that a near cache has served."""
 _MISS: Final = int(GetOutcome.MISS)
 KEYS_PER_STEP: Final = 12
 """Number of sampled keys that are counted in one step."""
@@ -42,34 +45,41 @@ milliseconds of loading saved; the caller; and the time."""
 class TrafficCounters:
     """Counters of one namespace or caller since the node was created."""
 
-    __slots__ = ("deletes", "reads", "saved_ms", "writes")
+    __slots__ = ("deletes", "local_hits", "local_misses", "reads", "saved_ms", "writes")
 
     def __init__(self) -> None:
         self.reads = [0] * (max(GetOutcome) + 1)
-        """Number of reads by GetOutcome."""
+        """Number of reads that this node has served, by GetOutcome."""
+        self.local_hits = self.local_misses = 0
+        """Number of reads that near caches have served."""
         self.writes = 0
         self.deletes = 0
         self.saved_ms = 0
         """Total load time that hits have saved, in milliseconds."""
 
     def count(self, operations: int, kind: int, saved_ms: int) -> None:
-        """Adds operations of one kind: the GetOutcome of a read, or WRITE or DELETE."""
+        """Adds operations of one kind: the GetOutcome of a read, or one of the negative constants."""
         if kind == WRITE:
             self.writes += operations
         elif kind == DELETE:
             self.deletes += operations
+        elif kind == LOCAL_MISS:
+            self.local_misses += operations
+        elif kind == LOCAL_HIT:
+            self.local_hits += operations
+            self.saved_ms += operations * saved_ms
         else:
             self.reads[kind] += operations
             self.saved_ms += operations * saved_ms
 
     @property
     def hits(self) -> int:
-        """Number of reads that found a fresh value, a stale value or a negative entry."""
-        return sum(self.reads) - self.misses
+        """Number of reads that found a value or a negative entry, here or in a near cache."""
+        return sum(self.reads) - self.reads[GetOutcome.MISS] + self.local_hits
 
     @property
     def misses(self) -> int:
-        return self.reads[GetOutcome.MISS]
+        return self.reads[GetOutcome.MISS] + self.local_misses
 
 
 class CountersByName:
@@ -152,12 +162,21 @@ class Traffic(Sampler):
                 end = start + KEYS_PER_STEP
                 self.record(keys[start:end], kinds[start:end], saved_ms[start:end], now)
             return
-        self._buffer.append((self.weight, keys, kinds, saved_ms, CALLER.get(), now))
+        self._add(self.weight, keys, kinds, saved_ms, now)
+
+    def record_local(self, key: str, reads: int, is_missing: bool, saved_ms: int, now: int) -> None:
+        """Buffers reads that a near cache has served. `saved_ms` is that of each."""
+        self._add(reads, (key,), (LOCAL_MISS if is_missing else LOCAL_HIT,), (saved_ms,), now)
+
+    def _add(
+        self, weight: int, keys: Sequence[str], kinds: Sequence[int], saved_ms: Sequence[int], now: int
+    ) -> None:
+        self._buffer.append((weight, keys, kinds, saved_ms, CALLER.get(), now))
         self._recorded_at = now
         self._buffered_keys += len(keys)
         for row, kind in enumerate(kinds):
-            if kind == _MISS:
-                self.observer.missed(self.name_of(keys[row]), keys[row], self.weight, now)
+            if kind in (_MISS, LOCAL_MISS):
+                self.observer.missed(self.name_of(keys[row]), keys[row], weight, now)
         if self._buffered_keys >= (KEYS_PER_STEP if self.call_soon is None else MAX_BUFFERED_KEYS):
             self._count(KEYS_PER_STEP, now)
         if self._buffered_keys >= MIN_QUEUED_KEYS:
