@@ -49,8 +49,8 @@ from cacheservice.client.collections.list import Pops
 from cacheservice.client.flushing import describe, require_filters, send_flush
 from cacheservice.client.invalidations import CACHED_KEYS, FailedInvalidations, Invalidation
 from cacheservice.client.loading.load import ENCLOSING, in_loader
-from cacheservice.client.near_cache.reads import NearReads, read_collection
-from cacheservice.client.near_cache.store import ABSENT
+from cacheservice.client.near_cache.tracked.reads import NearReads, read_collection
+from cacheservice.client.near_cache.tracked.store import ABSENT
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
     Duration,

@@ -13,7 +13,7 @@ from typing import Any, Literal
 import pytest
 
 from cacheservice.client import Client, NearCache, SyncClient
-from cacheservice.client.near_cache.watch import LIVE_SECONDS
+from cacheservice.client.near_cache.tracked.watch import LIVE_SECONDS
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import ProcessCluster
 from tests.e2e.processes import PATIENT, settled

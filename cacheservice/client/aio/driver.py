@@ -16,7 +16,7 @@ from cacheservice.client.batching.node_stream import Driver, Link, NodeStream
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.topology import TopologyWatch
-from cacheservice.client.near_cache.watch import NearWatch
+from cacheservice.client.near_cache.tracked.watch import NearWatch
 from cacheservice.errors import Unavailable
 from cacheservice.rpc.channel import ClientCall
 from cacheservice.telemetry.otel import TracedFuture

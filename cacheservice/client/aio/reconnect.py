@@ -14,7 +14,7 @@ from cacheservice.client.cluster.channel import (
     reconnect_pauses,
 )
 from cacheservice.client.cluster.nodes import stream_error
-from cacheservice.client.near_cache.watch import NearWatch, TrackedStream
+from cacheservice.client.near_cache.tracked.watch import NearWatch, TrackedStream
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed, ClientCall, ConnectFailed
 from cacheservice.util.backoff import Backoff
 

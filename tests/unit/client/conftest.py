@@ -35,7 +35,7 @@ def _no_stalls(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> None
     """Keeps a stall of this process from expiring timeouts, leases, TTLs and near cache entries."""
     monkeypatch.setattr("cacheservice.clock.monotonic_ns", lambda: int(steady_time.now() * 1e9))
     monkeypatch.setattr("cacheservice.rpc.deadlines.monotonic", steady_time.now)
-    monkeypatch.setattr("cacheservice.client.near_cache.watch.LIVE_SECONDS", 3_600)
+    monkeypatch.setattr("cacheservice.client.near_cache.tracked.watch.LIVE_SECONDS", 3_600)
     monkeypatch.setattr("cacheservice.server.tracking.feed.SILENCE_MS", 3_600_000)
 
 

@@ -91,7 +91,7 @@ async def test_hits_spare_the_primary_and_are_refreshed_early(
         read = await zones.reader(is_batch, 2, **options)
         await zones.until_served(read, 1, by)
         with monkeypatch.context() as patch:  # The draw is due, but that of the primary is not.
-            patch.setattr("cacheservice.client.near_cache.store._random", first_time(0.0, 1.0))
+            patch.setattr("cacheservice.client.near_cache.tracked.store._random", first_time(0.0, 1.0))
             if by == REPLICA:
                 patch.setattr(node_of(zones.cluster.servers["n2"]).shard.random, "random", lambda: 1 - 1e-15)
             assert await zones.served(read) == (2, PRIMARY)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cacheservice.client.near_cache.store import NearCacheStore
+from cacheservice.client.near_cache.tracked.store import NearCacheStore
 
 FOR_EVER = 1e12
 

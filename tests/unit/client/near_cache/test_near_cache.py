@@ -346,7 +346,7 @@ async def test_a_node_without_room_has_copies_dropped(cluster: Cluster, resource
 
 
 async def test_a_refused_client_asks_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cacheservice.client.near_cache.watch.RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("cacheservice.client.near_cache.tracked.watch.RETRY_SECONDS", 0.01)
     await cluster.start("n1")
     budget = gateway_of(cluster.servers["n1"]).budgets.by_resource["tracking clients"]
     limit, budget.limit = budget.limit, 0

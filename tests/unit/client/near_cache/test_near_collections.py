@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client, NearCache, SyncClient
-from cacheservice.client.near_cache.reads import read_collection
+from cacheservice.client.near_cache.tracked.reads import read_collection
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import WrongKind
 from cacheservice.limits import MAX_MEMBER_BYTES

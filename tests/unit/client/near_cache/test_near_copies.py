@@ -15,9 +15,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cacheservice.client import NearCache
 from cacheservice.client.batching.batch import Versioned
-from cacheservice.client.near_cache import store as module
-from cacheservice.client.near_cache.store import COPY_BYTES, NearCacheStore, Ticket
-from cacheservice.client.near_cache.watch import LIVE_SECONDS, NearWatch, TrackedStream
+from cacheservice.client.near_cache.tracked import store as module
+from cacheservice.client.near_cache.tracked.store import COPY_BYTES, NearCacheStore, Ticket
+from cacheservice.client.near_cache.tracked.watch import LIVE_SECONDS, NearWatch, TrackedStream
 from cacheservice.driver.v1 import driver_pb2 as pb
 from tests.effort import examples
 from tests.unit.client.internals import remembered_changes

@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 
-from cacheservice.client.near_cache.store import NearCacheStore
+from cacheservice.client.near_cache.tracked.store import NearCacheStore
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.util.remote_clock import MAX_ROUND_TRIP_MS, RemoteClock
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from cacheservice.client.batching.batch import Deadlines, LeasedRead, Versioned, VersionedReadBatch
 from cacheservice.client.batching.router import Operations, Router
-from cacheservice.client.near_cache.store import (
+from cacheservice.client.near_cache.tracked.store import (
     ABSENT,
     NearCache,
     NearCacheStore,
@@ -16,7 +16,7 @@ from cacheservice.client.near_cache.store import (
     as_read,
     cached_prefixes,
 )
-from cacheservice.client.near_cache.watch import NearWatch
+from cacheservice.client.near_cache.tracked.watch import NearWatch
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import CacheServiceError
 

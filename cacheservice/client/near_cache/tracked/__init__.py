@@ -1,0 +1,1 @@
+"""The near cache of a client that cannot reach the primaries. Its node tracks its reads; see server/tracking."""
