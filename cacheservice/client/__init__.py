@@ -20,7 +20,7 @@ from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.export import Export, Partition, SyncExport
 from cacheservice.client.loading.load import recently_changed
 from cacheservice.client.locks import Lock
-from cacheservice.client.near_cache.tracked.store import NearCache
+from cacheservice.client.near_cache.option import NearCache, NearCacheStats
 from cacheservice.client.scan import Scan, SyncScan
 from cacheservice.client.sync.client import SyncClient
 from cacheservice.client.sync.generated import SyncHash, SyncSortedSet, SyncUnsortedSet, SyncValueList
@@ -55,6 +55,7 @@ __all__ = [
     "MembersWrite",
     "MsgspecCodec",
     "NearCache",
+    "NearCacheStats",
     "Outcome",
     "Partition",
     "PickleCodec",

@@ -49,8 +49,8 @@ from cacheservice.client.collections.list import Pops
 from cacheservice.client.flushing import describe, require_filters, send_flush
 from cacheservice.client.invalidations import CACHED_KEYS, FailedInvalidations, Invalidation
 from cacheservice.client.loading.load import ENCLOSING, in_loader
-from cacheservice.client.near_cache.tracked.reads import NearReads, read_collection
-from cacheservice.client.near_cache.tracked.store import ABSENT
+from cacheservice.client.near_cache.copies import ABSENT
+from cacheservice.client.near_cache.reads import NearReads
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
     Duration,
@@ -120,6 +120,7 @@ class Commands(ABC, Generic[Value]):
     _nearest: bool
     _telemetry: ClientTelemetry
     _near: NearReads | None
+    """None until the option or a namespace asks for copies."""
     _pops: Pops
     _failed_invalidations: FailedInvalidations
     _opened: Operations | None
@@ -199,7 +200,7 @@ class Commands(ABC, Generic[Value]):
         value: Any  # Encoded bytes, which are the value itself without a codec.
         try:
             if near is not None and near.covers(key):
-                value = await near.read(self._router(), key)
+                value = await near.read(self._router(), key, self._nearest)
             else:
                 value = await router.read(key)
         except RuntimeError:
@@ -526,10 +527,8 @@ class Commands(ABC, Generic[Value]):
                 await invalidation.before_retry(self.nodes, self._known_topology())
                 raise
 
-        is_everywhere = False
         try:
             response = await self._call_irrevocable(attempt, idempotent=True)
-            is_everywhere = not response.unreachable
         except GeneratorExit:
             raise
         except BaseException:
@@ -538,7 +537,7 @@ class Commands(ABC, Generic[Value]):
                 self._start_repeats()
             raise
         finally:
-            self._invalidated(is_everywhere=is_everywhere)
+            self._invalidated()
         return Invalidated(response.removed, tuple(response.unreachable))
 
     async def scan_page(self, request: pb.ScanRequest) -> driver_pb2.ScanResponse:
@@ -593,7 +592,7 @@ class Commands(ABC, Generic[Value]):
         if in_loader():
             return (await router.read_many([key], router.deadlines(), kind=LoaderReadBatch)).get(key)
         if self._near is not None and self._near.covers(key):
-            return await self._near.read(router, key)
+            return await self._near.read(router, key, nearest)
         if nearest is not self._nearest:
             return (await router.read_many([key], router.deadlines(), nearest=nearest)).get(key)
         return await router.read(key)
@@ -612,12 +611,12 @@ class Commands(ABC, Generic[Value]):
             try:
                 if in_loader():
                     read = await router.read_many(part, deadlines, kind=LoaderReadBatch)
-                elif self._near is None and len(keys) == 1 and nearest is self._nearest:
-                    read = await _read_as_many(router, keys[0])
-                elif self._near is None:
-                    read = await router.read_many(part, deadlines, nearest=nearest)
-                else:
+                elif self._near is not None and any(map(self._near.covers, part)):
                     read = await self._near.read_many(router, part, deadlines, nearest=nearest)
+                elif len(keys) == 1 and nearest is self._nearest:
+                    read = await _read_as_many(router, keys[0])
+                else:
+                    read = await router.read_many(part, deadlines, nearest=nearest)
             except CacheServiceError as error:
                 read = error.found
                 if errors is not None:
@@ -668,7 +667,12 @@ class Commands(ABC, Generic[Value]):
 
     def _perform(self, operation: Operation) -> Awaitable[Any]:
         """Returns the result of an application's operation on a key, with its span and the near cache."""
-        if self._near is not None or self._telemetry.is_enabled or self._pops.undoing:
+        near = self._near
+        if (
+            (near is not None and near.covers(operation.key))
+            or self._telemetry.is_enabled
+            or self._pops.undoing
+        ):
             return self._perform_observed(operation)
         if operation.size > MAX_ON_STREAM:
             return self._execute(operation)
@@ -681,10 +685,10 @@ class Commands(ABC, Generic[Value]):
                 return await self._change(operation)
             self._router()  # Binds the client to the running event loop, which has its own pops and copies.
             await self._pops.wait_for_returns(key, self._timeout)
-            # Only reads on a stream are tracked, and `for_copy` makes the request larger.
+            # Only reads on a stream get copies, and asking for one makes the request larger.
             if self._near is not None and self._near.covers(key) and operation.size < MAX_ON_STREAM // 2:
-                copies, request = self._near.copies, operation.request
-                return operation.result_of(await read_collection(copies, key, request, self._read_collection))
+                response = await self._near.read_collection(key, operation.request, self._read_collection)
+                return operation.result_of(response)
             return await self._execute(operation)
 
     async def _push_back(self, request: Any) -> Any:
@@ -825,11 +829,11 @@ class Commands(ABC, Generic[Value]):
         return None if placement is None else placement.owners(key)[0]
 
     def _writing(self, keys: Collection[str]) -> AbstractContextManager[None]:
-        return _NO_COPIES if self._near is None else self._near.copies.writing(keys)
+        return _NO_COPIES if self._near is None else self._near.writing(keys)
 
-    def _invalidated(self, *, is_everywhere: bool = False) -> None:
+    def _invalidated(self) -> None:
         if self._near is not None:
-            self._near.watch.invalidated(is_everywhere=is_everywhere)
+            self._near.invalidated()
 
 
 async def outwait_overload(nodes: Nodes, step: Callable[[float], Awaitable[T]]) -> T:

@@ -6,6 +6,7 @@ near cache have no span. The metrics are:
 - `db.client.operation.duration`: the duration of calls, with `error.type`.
 - `cacheservice.client.reads`: keys read, by `cacheservice.outcome`: `hit`, `stale`, `absent` or `miss`.
 - `cacheservice.client.near_cache.hits`: hits of the near cache.
+- `cacheservice.client.near_cache.size`: the bytes that its copies take.
 - `cacheservice.client.loader.duration`: the duration of loaders, by `cacheservice.load.result`.
 - `cacheservice.client.unanswered`: operations that a node did not respond to.
 - `cacheservice.client.invalidation.repeats`: repeated invalidations; while they fail, writes wait.
@@ -95,9 +96,13 @@ class ClientTelemetry:
         if self._recorder is not None:
             self._recorder.reads[outcome].add(1)
 
-    def count_near_hit(self, keys: int = 1) -> None:
+    def count_near_hit(self) -> None:
         if self._recorder is not None:
-            self._recorder.near_hits.add(keys)
+            self._recorder.near_hits.add(1)
+
+    def count_near_bytes(self, change: int) -> None:
+        if self._recorder is not None:
+            self._recorder.near_bytes.add(change)
 
     def count_read_through(self, counts: dict[str, int]) -> None:
         """Adds numbers of keys to the current `load_span`, if there is one.
@@ -117,6 +122,7 @@ class _Recorder:
         self.server = server(target)
         self.active = instruments.active.of(self.server)
         self.near_hits = instruments.near_hits.of(self.server)
+        self.near_bytes = instruments.near_bytes.of(self.server)
         self.reads = {
             outcome: instruments.reads.of((*self.server, ("cacheservice.outcome", outcome.value)))
             for outcome in Outcome

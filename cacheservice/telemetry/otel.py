@@ -185,6 +185,13 @@ class Telemetry:
             unit="{key}",
             description="Keys served from near caches.",
         )
+        self.near_bytes = Tally()
+        meter.create_observable_up_down_counter(
+            "cacheservice.client.near_cache.size",
+            [self.near_bytes.observe],
+            unit="By",
+            description="Memory that the copies in near caches take.",
+        )
         self.active = Tally()
         meter.create_observable_up_down_counter(
             "cacheservice.client.operations.active",

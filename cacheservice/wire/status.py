@@ -61,6 +61,7 @@ CLUSTER_HEADER = "cacheservice-cluster"
 CLIENT_HEADER: Final = "cacheservice-client"
 """Header with a random name of the client. Without it, each of its connections counts as a client."""
 EXCHANGE: Final = "/cacheservice.driver.v1.DriverService/Exchange"
+HOLD: Final = "/cacheservice.driver.v1.DriverService/Hold"
 PEER_EXCHANGE: Final = "/cacheservice.peer.v1.PeerService/Exchange"
 """Full names of the two methods that stream batches."""
 INVALIDATIONS: Final = (

@@ -29,7 +29,11 @@ LEFT_OUT = {
         "test_a_permit_is_renewed_until_its_loader_ends",
         "test_a_broken_connection_does_not_void_a_load",
     ],
-    "cannot verify hits": ["test_verification.py", "test_an_answer_to_a_verification_leaves_the_hit_a_hit"],
+    "cannot verify hits": [
+        "test_verification.py",
+        "test_an_answer_to_a_verification_leaves_the_hit_a_hit",
+        "test_local_hits_are_verified_too",
+    ],
     "cannot report a loader's waits, or that a value was too large": [
         "test_a_failed_loader_says_how_long_it_has_waited_for_other_loads",
         "test_a_value_too_large_for_a_message_is_the_cause_of_later_misses",

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.error import HTTPError
 
-from cacheservice import Client, JsonCodec, Tls, recently_changed
+from cacheservice import Client, JsonCodec, NearCache, Tls, recently_changed
 from cacheservice.client.locks import Lock
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument
 from cacheservice.v1.cache_pb2 import Attempt
@@ -70,9 +70,14 @@ class Operations:
         if outage_text or answer_text:
             options["is_outage"] = is_outage
         self._wait = {"wait": options.pop("wait")} if "wait" in options else {}
+        if asked := options.get("near_cache"):
+            options["near_cache"] = NearCache(asked["max_bytes"], tuple(asked["prefixes"]))
         self._token_file.write_text(token)
         tls = Tls(ca_file, token=self._token_file if token else None) if ca_file else None
         self.cache = Client(codec=JsonCodec(), tls=tls, **options)
+
+    async def near_cache(self) -> dict[str, int]:
+        return self.cache.near_cache_stats._asdict()
 
     async def set(self, **arguments: Any) -> str | None:
         written = await self.cache.set(**arguments)

@@ -85,6 +85,9 @@ class Placement:
         self.epoch = self.ring.epoch
         self.copies = self.ring.replication_factor
         """Number of nodes that hold a key."""
+        waiting = topology.near_cache_keys
+        self._waits_by_default, self._exceptions = waiting.by_default, frozenset(waiting.exceptions)
+        self.has_near_caches = self._waits_by_default or len(self._exceptions) > 0
         self._address = {member.node_id: member.address for member in members}
         self._suspects = frozenset(member.node_id for member in members if member.state not in _ALIVE)
         self._same_zone = frozenset(
@@ -105,6 +108,11 @@ class Placement:
     def address_of(self, node_id: str) -> str | None:
         """Returns the address of a member of the ring; None for any other node."""
         return self._address.get(node_id)
+
+    def waiting_namespace(self, key: str) -> str | None:
+        """Returns the key's namespace if its writes may wait for near caches."""
+        name = namespace_of(key)
+        return name if self._waits_by_default != (name in self._exceptions) else None
 
     def owners(self, key: str) -> tuple[str, ...]:
         """Addresses of the nodes that hold the key, in the order in which to ask them.

@@ -1,6 +1,7 @@
-"""Near cache: copies of entries in the client's own process, invalidated by events from the nodes.
+"""Near cache: copies of entries in the client's own process.
 
-When all nodes have confirmed an invalidation, the primaries have noted its keys. The client asks each node
-from which it may have copies for what it has noted, and serves no copy until all have responded. With
-`routing="proxy"`, after an error, or if a node was unreachable, it drops all copies instead.
+A client that routes by the ring gets its copies from their primaries, under leases: `Holder` decides what to
+ask for, and a `HoldStream` to each node applies the grants and recalls. clients/conformance/PROTOCOL.md has
+the rules. A client with `routing="proxy"` has tracked/ instead. Both keep their copies in `Copies`, and the
+commands see either as `NearReads`.
 """

@@ -5,7 +5,7 @@ Only the search for a majority has a thread, because it waits for nodes that are
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -49,6 +49,8 @@ class BlockingNodes(Nodes):
 
     topology_seen = Topology()
     placement: Placement | None = None
+    on_topology: Callable[[Topology], None] | None = None
+    """Gets the topology of each new placement."""
     last_responder = ""
     """Address of the node that has responded last, which is the one to ask for the topology."""
     refresh_at = 0.0
@@ -132,6 +134,8 @@ class BlockingNodes(Nodes):
             # After a long pause all members may have moved. A load balancer's address still leads to them.
             self.addresses = list(dict.fromkeys([*self.targets, *placement.addresses]))
             self.placement, self.topology_seen = placement, topology
+            if self.on_topology is not None:
+                self.on_topology(topology)
 
     def _prepare(self, steps: Iterator[bool], topology: Topology, zone: str) -> None:
         """Builds a ring with many new members, and applies it unless a call has fetched a newer topology."""

@@ -29,7 +29,6 @@ class StreamTracking:
             partial(gateway.readable, caller),
             gateway.account(caller),
             prefixes(request),
-            is_direct=request.this_node_only,
         )
         tracker.open(reader)
         self.track = partial(tracker.track, reader)

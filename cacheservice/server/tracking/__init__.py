@@ -1,10 +1,9 @@
-"""Tells clients when keys that they have read change: for near caches, and for CLIENT TRACKING.
+"""Tells clients that read through any node when the keys that they have read change.
 
-Near caches and the Redis port's `CLIENT TRACKING` share one `Tracker` in each node. Before a read, it notes
-the connection as a reader of the key. It reports the key's next change on that connection, and then forgets
-the key. So a write costs a look-up, and a message for each client that holds its key. Keys that change while
-a message waits travel in that message. Each near cache also gets two heartbeats a second from each node that
-it is connected to.
+These are near caches with `routing="proxy"`, and the Redis port's `CLIENT TRACKING`. Other near caches have
+leases; see node/near_cache. Before a read, the `Tracker` notes the connection as a reader of the key. It
+reports the key's next change on that connection, and then forgets the key. Keys that change while a message
+waits travel in that message. Each near cache also gets two heartbeats a second.
 
 1. A read that a report overtakes is not kept, whatever its version: the report may have ended its tracking.
 2. A copy goes with its entry. The store reports each entry that it invalidates, evicts or drops. So clients
@@ -23,7 +22,6 @@ A node does not see the hits of a copy. So when it is about to evict an entry th
 use instead, and reports the key as changed. A client that still needs the key reads it again. If none does,
 the entry goes in its next turn. One write passes over at most 256 entries in this way.
 
-A node may confirm an invalidation before it has found all entries. For a prefix, it then searches its table
-of readers, and reports the matching keys. For a tag, for over 1,000 such keys, and in feeds of the second
-kind, all copies go from the clients whose prefixes it may cover.
+A node may confirm an invalidation before it has found all entries. All copies then go from the clients whose
+prefixes it may cover.
 """

@@ -1,8 +1,7 @@
 """Follows the changes on all nodes, and knows whether it may be missing any.
 
-A near cache that reads from primaries needs only heartbeats, and a node has one feed of that kind. A near
-cache that calls any node, or a Redis client, needs every change and expiry under its prefixes. A node has one
-such feed for each application and list of prefixes, however many clients share it. An invalidation that
+A near cache that calls any node, or a Redis client, needs every change and expiry under its prefixes. A node
+has one feed for each application and list of prefixes, however many clients share it. An invalidation that
 removes over 1,000 of its keys on a node drops all copies. Each feed takes one of the 1,000 watches of every
 node.
 """
@@ -34,8 +33,6 @@ class ClusterFeed:
     Calls `on_flush` if any key may have changed: after a gap, a new ring, a new term (which may change
     primaries), or an invalidation of very many keys, and repeatedly while a node is silent, or has another
     ring or a later term. Calls `on_heartbeat` twice a second.
-
-    With `heartbeats_only`, it vouches only for the keys of which this node is the primary.
     """
 
     def __init__(
@@ -82,9 +79,8 @@ class ClusterFeed:
 
     async def receive(self, message: WatchResponse) -> None:
         self._strict.update(message.strict_namespaces)
-        epoch, term, until = message.ring_epoch, message.term, message.moment_ms + SILENCE_MS
-        if message.node == self._node_id or not (term and self._request.heartbeats_only):
-            until -= message.unconfirmed_ms
+        epoch, term = message.ring_epoch, message.term
+        until = message.moment_ms + SILENCE_MS - message.unconfirmed_ms
         if message.node == self._node_id:
             self._has_heartbeat |= message.HasField("heartbeat")
             self._now_ms = message.moment_ms

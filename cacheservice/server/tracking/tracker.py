@@ -10,14 +10,13 @@ from functools import partial
 from itertools import islice
 
 from cacheservice.driver.v1.driver_pb2 import WatchRequest
-from cacheservice.node.memory.budgets import UNRESTRICTED, BudgetedTable, text_bytes
+from cacheservice.node.memory.budgets import BudgetedTable, text_bytes
 from cacheservice.node.node import Node
-from cacheservice.node.shard.events import MAX_SWEPT, PREFIX_BYTES, REFERENCE_BYTES, may_cover
-from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
+from cacheservice.node.shard.events import PREFIX_BYTES, REFERENCE_BYTES
+from cacheservice.node.tombstones.tombstones import RangeTombstone
 from cacheservice.server.codecs.watch import MAX_PREFIXES
 from cacheservice.server.streams.watch import Watches
 from cacheservice.server.tracking.feed import ClusterFeed
-from cacheservice.store.prefixes import Prefixes
 
 MAX_TABLE_BYTES = 64 << 20
 ROW_BYTES = 350
@@ -34,10 +33,7 @@ Send = Callable[[list[str], bool, int], bool]
 
 
 class Reader:
-    """A connection whose client keeps copies of the keys under `wanted` that its rights make `readable`.
-
-    It may read any key through this node or, if it `is_direct`, those of which this node is the primary.
-    """
+    """A connection whose client keeps copies of the keys under `wanted` that its rights make `readable`."""
 
     feed: ClusterFeed
 
@@ -47,10 +43,8 @@ class Reader:
         readable: Callable[[], tuple[str, ...]],
         account: str,
         wanted: Sequence[str] = (),
-        *,
-        is_direct: bool = False,
     ) -> None:
-        self.send, self.readable, self.account, self.is_direct = send, readable, account, is_direct
+        self.send, self.readable, self.account = send, readable, account
         self.wanted = tuple(wanted) or ("",)
         self.size = READER_BYTES + sum(PREFIX_BYTES + text_bytes(prefix) for prefix in wanted)
         self.id = ""
@@ -64,8 +58,8 @@ class Reader:
 
     @property
     def scope(self) -> tuple[str, tuple[str, ...]]:
-        """The account and prefixes of its feed. Direct readers need only the other nodes' heartbeats."""
-        return (UNRESTRICTED, ()) if self.is_direct else (self.account, self.prefixes)
+        """The account and prefixes of its feed."""
+        return self.account, self.prefixes
 
 
 class Tracker:
@@ -97,7 +91,6 @@ class Tracker:
         if not self._readers:
             self._node.shard.changes.listeners.append(self)
             self._node.shard.changes.on_removal.append(self.key_changed)
-            self._node.shard.changes.on_hidden.append(self._hidden)
             self._node.shard.recall_before_evictions(self._recall)
         reader.id = self._free_ids.popleft() if self._free_ids else chr(len(self._readers))
         self._readers[reader.id] = reader
@@ -114,7 +107,6 @@ class Tracker:
         if not self._readers:
             self._node.shard.changes.listeners.remove(self)
             self._node.shard.changes.on_removal.remove(self.key_changed)
-            self._node.shard.changes.on_hidden.remove(self._hidden)
             self._node.shard.recall_before_evictions(None)
             self._schedule()
 
@@ -122,11 +114,7 @@ class Tracker:
         """Must be called before the keys are read, so that no change slips in between."""
         reader.has_copies = True
         for key in keys:
-            if not key.startswith(reader.prefixes):
-                continue
-            if reader.is_direct and not self._node.ownership.is_primary(key):
-                self._queue(reader, key)
-            elif reader.id not in (ids := self._table.rows.get(key, "")):
+            if key.startswith(reader.prefixes) and reader.id not in (ids := self._table.rows.get(key, "")):
                 self._table.put(key, ids + reader.id, key, ROW_BYTES + text_bytes(key) + 2 * len(ids))
         self._table.trim()
 
@@ -147,23 +135,7 @@ class Tracker:
                 self._queue(reader, key)
 
     def invalidated(self, tombstone: RangeTombstone) -> None:
-        if not tombstone.pattern:  # Any other has been reported key by key.
-            self._flush([reader for reader in self._readers.values() if reader.is_direct])
-
-    def _hidden(self, tombstones: list[RangeTombstone]) -> None:
-        """Drops the copies of entries that a sweep has not reached. Feeds tell the indirect readers."""
-        prefixes = [each.pattern for each in tombstones if each.kind is RangeKind.PREFIX]
-        wanted = Prefixes(prefixes)
-        near = (key for key in (self._table.rows if prefixes else ()) if key.startswith(wanted.common))
-        keys = list(islice((key for key in near if wanted.shortest_of(key) is not None), MAX_SWEPT + 1))
-        if len(keys) <= MAX_SWEPT:
-            for key in keys:
-                self.key_changed(key)
-            tombstones = [each for each in tombstones if each.kind is RangeKind.TAG]
-        direct = [reader for reader in self._readers.values() if reader.is_direct]
-        scopes = {reader.prefixes for reader in direct}
-        covered = {scope for scope in scopes if any(may_cover(each, scope) for each in tombstones)}
-        self._flush([reader for reader in direct if reader.prefixes in covered])
+        """Does nothing: the feeds report invalidations, key by key or as a change of all keys."""
 
     def _recall(self, key: str) -> bool:
         """Drops the key's copies, if it has any. A client that still uses its copy then reads it again."""

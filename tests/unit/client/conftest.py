@@ -36,6 +36,8 @@ def _no_stalls(steady_time: SteadyTime, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr("cacheservice.clock.monotonic_ns", lambda: int(steady_time.now() * 1e9))
     monkeypatch.setattr("cacheservice.rpc.deadlines.monotonic", steady_time.now)
     monkeypatch.setattr("cacheservice.client.near_cache.tracked.watch.LIVE_SECONDS", 3_600)
+    monkeypatch.setattr("cacheservice.client.near_cache.holder.MAX_WAIT_SECONDS", 3_600)
+    monkeypatch.setattr("cacheservice.node.near_cache.near_caches.LEASE_MS", 3_600_000)
     monkeypatch.setattr("cacheservice.server.tracking.feed.SILENCE_MS", 3_600_000)
 
 

@@ -157,7 +157,7 @@ def peek_copy(cache: SyncClient, key: str) -> object:
 
 
 def set_clock_ahead(copies: Any, seconds: float) -> None:
-    copies._now = lambda: time.monotonic() + seconds
+    copies.now = lambda: time.monotonic() + seconds
 
 
 def remembered_changes(copies: Any) -> set[str]:
@@ -165,7 +165,7 @@ def remembered_changes(copies: Any) -> set[str]:
 
 
 def cached_requests(copies: Any, key: str) -> list[bytes]:
-    return list(copies._copies[key].responses)
+    return list(copies.find(key).responses)
 
 
 def refuse_urgent_writes(cache: Client, monkeypatch: pytest.MonkeyPatch) -> list[Any]:

@@ -11,6 +11,8 @@ import pytest
 
 from cacheservice import Client, NearCache
 from cacheservice.driver.v1 import driver_pb2 as pb
+from cacheservice.node.near_cache.copies import REFRESH_LOADS, read_copy
+from cacheservice.node.operations import Get
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import LocalCluster
 from cacheservice.v1.admin_pb2 import StatsRequest
@@ -76,12 +78,11 @@ async def zones(stack: AsyncExitStack, request: pytest.FixtureRequest) -> Zones:
 @pytest.mark.parametrize(
     ("options", "by"),
     [
-        (NEAR, NO_NODE),
         (NEAR | NEAREST | {"routing": "proxy"}, NO_NODE),
         (NEAREST, REPLICA),
         (NEAREST | {"near_cache": NearCache(prefixes=("other:",))}, REPLICA),
     ],
-    ids=["near cache", "both through a proxy", "nearest", "nearest beside a near cache"],
+    ids=["near cache through a proxy", "nearest", "nearest beside a near cache"],
 )
 async def test_hits_spare_the_primary_and_are_refreshed_early(
     zones: Zones, options: dict[str, Any], by: list[int], monkeypatch: pytest.MonkeyPatch
@@ -91,11 +92,22 @@ async def test_hits_spare_the_primary_and_are_refreshed_early(
         read = await zones.reader(is_batch, 2, **options)
         await zones.until_served(read, 1, by)
         with monkeypatch.context() as patch:  # The draw is due, but that of the primary is not.
-            patch.setattr("cacheservice.client.near_cache.tracked.store._random", first_time(0.0, 1.0))
+            patch.setattr("cacheservice.client.near_cache.copies._random", first_time(0.0, 1.0))
             if by == REPLICA:
                 patch.setattr(node_of(zones.cluster.servers["n2"]).shard.random, "random", lambda: 1 - 1e-15)
             assert await zones.served(read) == (2, PRIMARY)
         await zones.until_served(read, 2, by)
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_a_copy_ends_in_time_for_an_early_refresh(zones: Zones, is_batch: bool) -> None:
+    await zones.nodes[0].driver.Set(pb.SetRequest(key=KEY, value=b"1", ttl_seconds=900, load_seconds=1))
+    await zones.until_served(await zones.reader(is_batch, 2, **NEAR), 1, NO_NODE)
+    shard = node_of(zones.cluster.servers["n1"]).shard
+    now = shard.clock.now_ms()
+    copy = read_copy(shard, Get(KEY), False, now)
+    assert copy.keep_ms == pytest.approx(copy.result.ttl_ms - REFRESH_LOADS * 1_000, abs=100)
+    assert read_copy(shard, Get(KEY), False, now + copy.keep_ms) is None
 
 
 def first_time(first: object, later: object) -> Callable[..., object]:

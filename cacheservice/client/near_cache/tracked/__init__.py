@@ -1,1 +1,1 @@
-"""The near cache of a client that cannot reach the primaries. Its node tracks its reads; see server/tracking."""
+"""The near cache of a client that cannot reach the primaries; see server/tracking for its node."""

@@ -1,42 +1,35 @@
-"""Reads through a near cache."""
+"""Reads through a near cache whose node tracks them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from collections.abc import Awaitable
+from typing import Any
 
 from cacheservice.client.batching.batch import Deadlines, LeasedRead, Versioned, VersionedReadBatch
 from cacheservice.client.batching.router import Operations, Router
-from cacheservice.client.near_cache.tracked.store import (
-    ABSENT,
-    NearCache,
-    NearCacheStore,
-    Ticket,
-    as_read,
-    cached_prefixes,
-)
+from cacheservice.client.near_cache.option import NearCache, cached_prefixes
+from cacheservice.client.near_cache.reads import SendRead, as_read, name_of_read
+from cacheservice.client.near_cache.tracked.store import Ticket, TrackedStore
 from cacheservice.client.near_cache.tracked.watch import NearWatch
-from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import CacheServiceError
+from cacheservice.wire.flat import RPC_BY_REQUEST
 
 
-class NearReads:
-    """Serves reads from the near cache, and fills it on a miss.
+class TrackedReads:
+    """Implements `NearReads`. Keys that it covers are read from their primary, not the nearest node."""
 
-    Keys that it covers are read from their primary, even if a replica is nearer.
-    """
-
-    def __init__(self, option: NearCache, *, is_direct: bool, nearest: bool) -> None:
+    def __init__(self, option: NearCache, *, nearest: bool) -> None:
         self._nearest = nearest
-        self.copies = NearCacheStore(option.max_bytes)
+        self.store = store = TrackedStore(option.max_bytes)
         self._prefixes = cached_prefixes(option)
-        self.watch = NearWatch(self.copies, option.prefixes, is_direct=is_direct)
+        self.watch = NearWatch(store, option.prefixes)
+        self.copies, self.writing, self.invalidated = store.copies, store.writing, self.watch.clear
 
     def covers(self, key: str) -> bool:
         return key.startswith(self._prefixes)
 
-    async def read(self, router: Operations, key: str) -> bytes | None:
+    async def read(self, router: Operations, key: str, nearest: bool) -> bytes | None:  # noqa: ARG002
         """Reads one key from its primary, and offers the result to the near cache."""
         return (await self._read_all(router, [key], router.deadlines())).get(key)
 
@@ -51,7 +44,7 @@ class NearReads:
             value = self.copies.get(key)
             if value is None:
                 (near if self.covers(key) else uncached).append(key)
-            elif value is not ABSENT:
+            elif isinstance(value, bytes):
                 found[key] = value
         reads: list[Awaitable[dict[str, bytes]]] = []
         if uncached:
@@ -76,8 +69,8 @@ class NearReads:
         value = self.copies.get(key, may_load=True)
         if value is not None:
             return as_read(value)
-        ticket = self.copies.begin()
-        if self.copies.take_refresh(key):
+        ticket = self.store.begin()
+        if self.store.take_refresh(key):
             found = (await router.read_for_near_cache([], [key], []))[key]
         elif self._nearest and self.covers(key):
             found = (await router.read_for_near_cache([key], [], []))[key]
@@ -95,13 +88,13 @@ class NearReads:
         for key in keys:
             if (value := self.copies.get(key, may_load=True)) is not None:
                 found[key] = as_read(value)
-            elif self.copies.take_refresh(key):
+            elif self.store.take_refresh(key):
                 due.append(key)
             else:
                 (missing if self.covers(key) else uncovered).append(key)
         if len(found) == len(keys):
             return found
-        ticket = self.copies.begin()
+        ticket = self.store.begin()
         try:
             reads = await router.read_for_near_cache(missing, due, uncovered)
         except CacheServiceError as error:
@@ -110,75 +103,37 @@ class NearReads:
             self._keep(key, read, ticket)
         return found | reads
 
+    async def read_collection(self, key: str, request: Any, send: SendRead) -> Any:
+        if not (name := name_of_read(request)):
+            return await send(key, request)
+        if (kept := self.copies.get_response(key, name)) is not None:
+            return RPC_BY_REQUEST[type(request)].parse_response(kept)
+        ticket, request.for_copy = self.store.begin(), True
+        response = await send(key, request)
+        request.for_copy = False
+        if not response.size:
+            self.store.offer_empty(key, name, response.SerializeToString(), ticket)
+        elif response.HasField("copy_terms"):
+            terms, data = response.copy_terms, response.SerializeToString()
+            found = Versioned(data, response.version, terms.ttl_ms, terms.ring_epoch, is_cacheable=True)
+            self.store.offer_response(key, name, found, ticket)
+        return response
+
     def _keep(self, key: str, found: LeasedRead, ticket: Ticket) -> None:
         if found.copy is not None and self.covers(key):
-            self.copies.offer(key, found.copy, ticket)
+            self.store.offer(key, found.copy, ticket)
 
     async def _read_all(self, router: Operations, keys: list[str], deadlines: Deadlines) -> dict[str, bytes]:
-        ticket = self.copies.begin()
+        ticket = self.store.begin()
         reads: dict[str, Versioned]
         try:
             reads = await router.read_many(keys, deadlines, kind=VersionedReadBatch)
         except CacheServiceError as error:
             raise error.with_results(_values(error.found), error.failed) from None
         for key, found in reads.items():
-            self.copies.offer(key, found, ticket)
+            self.store.offer(key, found, ticket)
         return _values(reads)
 
 
 def _values(reads: dict[str, Versioned]) -> dict[str, bytes]:
     return {key: read.value for key, read in reads.items() if read.value is not None}
-
-
-_RESPONSES: Final[dict[type[Any], Any]] = {
-    pb.SortedSetRangeRequest: pb.SortedSetRangeResponse,
-    pb.SortedSetScoresRequest: pb.SortedSetScoresResponse,
-    pb.HashGetRequest: pb.HashGetResponse,
-    pb.ListRangeRequest: pb.ListRangeResponse,
-    pb.SetContainsRequest: pb.SetContainsResponse,
-    pb.SetMembersRequest: pb.SetMembersResponse,
-}
-_MARKS: Final = {kind: bytes([number]) for number, kind in enumerate(_RESPONSES)}
-"""A prefix for each request type, since different types may serialize to the same bytes."""
-
-
-async def read_collection(
-    copies: NearCacheStore, key: str, request: Any, send: Callable[[str, Any], Awaitable[Any]]
-) -> Any:
-    """Returns the response to a collection read from the near cache, or calls `send` and caches it.
-
-    Responses are stored serialized: their size is known, callers cannot change them, and they do not keep
-    their whole batch in memory.
-    """
-    if not _is_cacheable(request) or request.in_loader:
-        return await send(key, request)
-    request.for_copy = True
-    request_key = _MARKS[type(request)] + request.SerializeToString()
-    kept = copies.get_response(key, request_key)
-    if kept is not None:
-        return _RESPONSES[type(request)].FromString(kept)
-    ticket = copies.begin()
-    response = await send(key, request)
-    if not response.size:
-        copies.offer_empty(key, request_key, response.SerializeToString(), ticket)
-    elif response.HasField("copy_terms"):
-        options, data = response.copy_terms, response.SerializeToString()
-        found = Versioned(data, response.version, options.ttl_ms, options.ring_epoch, is_cacheable=True)
-        copies.offer_response(key, request_key, found, ticket)
-    return response
-
-
-def _is_cacheable(request: Any) -> bool:
-    """Whether the response is deterministic, and depends on no other key.
-
-    The pages of an iteration are not kept: those of one large collection would evict everything else.
-    """
-    if isinstance(request, pb.SetMembersRequest):
-        return not (request.at_random or request.after)
-    if isinstance(request, pb.SortedSetRangeRequest):
-        return not (request.HasField("values_under") or request.HasField("after"))
-    if isinstance(request, pb.HashGetRequest):
-        return not request.limit
-    if isinstance(request, pb.ListRangeRequest):
-        return request.unlimited
-    return type(request) in _RESPONSES

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Sequence
 
-from cacheservice.client.near_cache.tracked.store import NearCacheStore
+from cacheservice.client.near_cache.tracked.store import TrackedStore
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.util.remote_clock import MAX_ROUND_TRIP_MS, RemoteClock
 
@@ -22,43 +21,26 @@ RETRY_SECONDS = 2.0
 class NearWatch:
     """Lets copies be served while all streams on which they may have come are heard."""
 
-    def __init__(
-        self,
-        copies: NearCacheStore,
-        prefixes: Sequence[str],
-        *,
-        is_direct: bool,
-        now: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self.copies, self.is_direct, self.now = copies, is_direct, now
-        track = pb.TrackRequest(prefixes=prefixes, this_node_only=is_direct)
+    def __init__(self, store: TrackedStore, prefixes: Sequence[str]) -> None:
+        self.store, self.now = store, store.copies.now
+        track = pb.TrackRequest(prefixes=prefixes)
         self.request = pb.ExchangeRequest(track=track).SerializeToString()
         self.used: set[TrackedStream] = set()
         """The streams that have responded since the near cache was last emptied."""
 
     def follow(self, ring_epoch: int) -> None:
         """Keeps only copies from nodes with this ring. Others may be on another side of a partition."""
-        if ring_epoch != self.copies.ring_epoch:
-            self.copies.ring_epoch = ring_epoch
-            self.clear()
-
-    def invalidated(self, *, is_everywhere: bool) -> None:
-        """Makes the client see its own invalidation, which `is_everywhere` if all nodes have confirmed it."""
-        if is_everywhere and self.is_direct:
-            self.copies.outdate_reads()
-            for source in self.used:
-                source.ask()
-            self.update()
-        else:
+        if ring_epoch != self.store.ring_epoch:
+            self.store.ring_epoch = ring_epoch
             self.clear()
 
     def clear(self) -> None:
-        self.copies.clear()
+        self.store.clear()
         self.used.clear()
         self.update()
 
     def update(self) -> None:
-        self.copies.live_until = min((0.0 if each.asked else each.until for each in self.used), default=0.0)
+        self.store.live_until = min((0.0 if each.asked else each.until for each in self.used), default=0.0)
 
 
 class TrackedStream:
@@ -97,7 +79,7 @@ class TrackedStream:
             self._apply(message.changes, message.ring_epoch)
         elif message.HasField("track"):
             self.asked -= 1
-            watch.copies.exclude(dict(message.track.strict_namespaces))
+            watch.store.exclude(dict(message.track.strict_namespaces))
             if not (self._is_clock_set or self.asked):
                 self._set_clock()
         elif self._retry is None:  # The request was refused, and counts as unanswered until it is repeated.
@@ -119,11 +101,11 @@ class TrackedStream:
 
     def _apply(self, changes: pb.Changes, ring_epoch: int) -> None:
         watch = self._watch
-        if not watch.is_direct and (self in watch.used or not watch.used):
+        if self in watch.used or not watch.used:
             watch.follow(ring_epoch)
-        if changes.all or (self in watch.used and ring_epoch != watch.copies.ring_epoch):
+        if changes.all:
             watch.clear()
-        watch.copies.changed(changes.keys)
+        watch.store.changed(changes.keys)
         self._clock = self._clock or RemoteClock(self._asked_at * 1_000)
         self._moment_ms = changes.moment_ms
         sent_ms = self._clock.to_local(changes.moment_ms, watch.now() * 1_000)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from itertools import count
 from typing import Any, Literal
 
 from cacheservice.client import Client, NearCache
@@ -13,6 +14,7 @@ from cacheservice.testing import LocalCluster
 from cacheservice.v1.admin_pb2 import StatsRequest
 
 DEADLINE_SECONDS = 20
+_numbers = count()
 Routing = Literal["direct", "proxy"]
 
 
@@ -53,8 +55,12 @@ class Cluster:
 
 
 def copies_of(cache: Client) -> Any:
-    assert cache._near is not None
-    return cache._near.copies
+    return cache._copies
+
+
+def tracked_store(cache: Client) -> Any:
+    assert cache._tracked is not None
+    return cache._tracked.store
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -65,5 +71,5 @@ async def until(condition: Callable[[], bool]) -> None:
 
 async def hears(cache: Client) -> None:
     async with asyncio.timeout(DEADLINE_SECONDS):
-        while not (copies_of(cache).live_until and copies_of(cache).ring_epoch):
-            await cache.get_many([f"near:none{number}" for number in range(30)])
+        while not (cache.placement or (cache._tracked and tracked_store(cache).live_until)):
+            await cache.get(f"near:none{next(_numbers)}")

@@ -1,8 +1,8 @@
-"""The copies of a near cache, with a manual clock and without a client."""
+"""The store of a tracked near cache, with a manual clock and without a client."""
 
 from __future__ import annotations
 
-from cacheservice.client.near_cache.tracked.store import NearCacheStore
+from cacheservice.client.near_cache.tracked.store import TrackedStore
 
 FOR_EVER = 1e12
 
@@ -15,9 +15,9 @@ class Time:
         return self.now
 
 
-def live(max_bytes: int = 1 << 20) -> tuple[NearCacheStore, Time]:
+def live(max_bytes: int = 1 << 20) -> tuple[TrackedStore, Time]:
     """Copies that are served until told otherwise."""
     time = Time()
-    copies = NearCacheStore(max_bytes, time)
+    copies = TrackedStore(max_bytes, time)
     copies.live_until, copies.ring_epoch = FOR_EVER, 1
     return copies, time

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,13 +15,22 @@ from cacheservice.client import Client, JsonCodec, NearCache, Outcome, SyncClien
 from cacheservice.client.batching.batch import ReadBatch, VersionedReadBatch
 from cacheservice.client.batching.callers import MultiKeyCaller
 from cacheservice.client.batching.router import Router
+from cacheservice.client.near_cache.copies import PROCESS_BYTES, Copies, Copy, Lease
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import LocalCluster, wait_until
 from tests.unit.client.internals import peek_copy, remembered_changes, router_of, set_clock_ahead
 from tests.unit.client.leaving import TIMES, pending, request_of, taken
-from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, hears, until
+from tests.unit.client.near_cache.cluster import (
+    DEADLINE_SECONDS,
+    Cluster,
+    Routing,
+    copies_of,
+    hears,
+    tracked_store,
+    until,
+)
 from tests.unit.server.internals import allow_watches, evict_entries, gateway_of, stop_watches, watch_count
 from tests.unit.server.reports import stats_of
 
@@ -39,7 +47,7 @@ async def kept(cache: Client, key: str) -> bytes | None:
 
 
 async def dropped(cache: Client, key: str) -> None:
-    await until(lambda: copies_of(cache).get(key) is None)
+    await until(lambda: copies_of(cache).find(key) is None)
 
 
 @pytest.fixture
@@ -71,7 +79,7 @@ async def test_a_repeated_read_is_served_from_the_near_cache(cluster: Cluster, r
     assert await cluster.asked(cache) == before + 3
     assert await cache.get("far") == b"v"
     assert copies_of(cache).get("far") is None
-    assert await cache.get("near:missing", b"default") == b"default"
+    assert await cache.get("near:missing too", b"default") == b"default"
     assert await cluster.asked(cache) == before + 5
 
 
@@ -123,7 +131,7 @@ async def test_a_response_that_a_change_overtook_is_not_kept(
     await cluster.start("n1")
     other = await cluster.client()
     await other.set("near:1", b"1", tags=["t"])
-    cache = await cluster.near()
+    cache = await cluster.near("proxy")
     answered, let_go = asyncio.Event(), asyncio.Event()
 
     class HeldUp:
@@ -144,26 +152,26 @@ async def test_a_response_that_a_change_overtook_is_not_kept(
     monkeypatch.setattr(cache, "_opened", HeldUp(router_of(cache)))
     reading = asyncio.create_task(cache.get("near:1"))
     await answered.wait()
-    before = copies_of(cache).begin()[:2]  # The ticket without its time.
+    before = tracked_store(cache).begin()[:2]  # The ticket without its time.
     await CHANGES[change](other)
-    await until(lambda: copies_of(cache).begin()[:2] != before)
+    await until(lambda: tracked_store(cache).begin()[:2] != before)
     let_go.set()
     assert await reading == b"1"
     assert copies_of(cache).get("near:1") is None
     assert await cache.get("near:1") == await other.get("near:1")
 
 
-async def test_an_absence_is_kept_but_no_stale_value(cluster: Cluster) -> None:
+async def test_an_absence_is_kept_but_no_stale_value(cluster: Cluster, routing: Routing) -> None:
     await cluster.start("n1")
     other = await cluster.client()
-    cache = await cluster.near()
+    cache = await cluster.near(routing)
     await other.set("near:1", b"1", ttl=0.001, stale=60)
     async with asyncio.timeout(DEADLINE_SECONDS):
         while (await other.lookup("near:1")).outcome is not Outcome.STALE:
             await asyncio.sleep(0.01)
     absent = pb.SetRequest(key="near:2", absent=True, ttl_seconds=60)
     await other.nodes.at(cluster.address("n1")).driver.Set(absent)
-    await hears(cache)
+    await holding(cache, "near:2")
     for _ in range(2):
         assert await cache.get("near:1") == b"1"
         assert await cache.get("near:2") is None
@@ -185,7 +193,6 @@ async def test_a_copy_goes_when_its_entry_expires(cluster: Cluster) -> None:
     assert copies.get("near:1") == b"1"
     set_clock_ahead(copies, 600)
     assert copies.get("near:1") is None
-    assert not len(copies)
 
 
 @pytest.mark.slow
@@ -205,10 +212,10 @@ async def test_copies_are_read_from_the_primary(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 async def test_everything_is_dropped_when_a_stream_ends_and_kept_again_when_all_are_heard(
-    cluster: Cluster, routing: Routing
+    cluster: Cluster,
 ) -> None:
     await cluster.start("n1", "n2")
-    cache = await cluster.near(routing)
+    cache = await cluster.near("proxy")
     keys = [f"near:{number}" for number in range(20)]
     await cache.set_many(dict.fromkeys(keys, b"v"))
     for key in keys:
@@ -216,18 +223,16 @@ async def test_everything_is_dropped_when_a_stream_ends_and_kept_again_when_all_
     stop_watches(cluster.servers["n2"])
     await until(lambda: not len(copies_of(cache)))
     assert await cache.get_many(keys) == dict.fromkeys(keys, b"v")
-    await until(lambda: not copies_of(cache).live_until)
+    await until(lambda: not tracked_store(cache).live_until)
     allow_watches(cluster.servers["n2"])
     await hears(cache)
     assert await kept(cache, keys[0]) == b"v"
 
 
 @pytest.mark.slow
-async def test_a_node_that_joins_or_leaves_is_heard_before_copies_are_kept_again(
-    cluster: Cluster, routing: Routing
-) -> None:
+async def test_a_node_that_joins_or_leaves_is_heard_before_copies_are_kept_again(cluster: Cluster) -> None:
     await cluster.start("n1", "n2")
-    cache, other = await cluster.near(routing), await cluster.client()
+    cache, other = await cluster.near("proxy"), await cluster.client()
     keys = [f"near:{number}" for number in range(50)]
     number = 0
 
@@ -245,16 +250,16 @@ async def test_a_node_that_joins_or_leaves_is_heard_before_copies_are_kept_again
 
     await changes_are_heard()
     await kept(cache, keys[0])
-    epoch = copies_of(cache).ring_epoch
+    epoch = tracked_store(cache).ring_epoch
     await cluster.start("n3")
-    await until(lambda: copies_of(cache).ring_epoch != epoch)
+    await until(lambda: tracked_store(cache).ring_epoch != epoch)
     await hears(cache)
     assert copies_of(cache).get(keys[0]) is None
     await changes_are_heard()
     await kept(cache, keys[0])
-    epoch = copies_of(cache).ring_epoch
+    epoch = tracked_store(cache).ring_epoch
     await cluster.servers.pop("n2").stop()
-    await until(lambda: copies_of(cache).ring_epoch != epoch)
+    await until(lambda: tracked_store(cache).ring_epoch != epoch)
     await hears(cache)
     assert copies_of(cache).get(keys[0]) is None
     await changes_are_heard()
@@ -278,7 +283,7 @@ async def test_a_client_hears_only_of_its_copies(cluster: Cluster, routing: Rout
         await CHANGES[change](other)
         await dropped(cache, "near:1")
         assert copies_of(cache).get("stays") == b"2"
-        assert "{near:1}unread" not in remembered_changes(copies_of(cache)), change
+        assert routing == "direct" or "{near:1}unread" not in remembered_changes(tracked_store(cache)), change
         await cache.close()
 
 
@@ -289,7 +294,9 @@ async def test_an_invalidation_by_a_client_keeps_its_unrelated_copies(cluster: C
     await cache.set("near:2", b"2")
     await holding(cache, "near:1", "near:2")
     await cache.invalidate_tag("t")
-    await until(lambda: copies_of(cache).get("near:2") == b"2")
+    before = await cluster.asked(cache)
+    assert await cache.get("near:2") == b"2"
+    assert await cluster.asked(cache) == before
     assert len(copies_of(cache)) == 1
 
 
@@ -311,46 +318,60 @@ async def test_a_copy_goes_with_its_entry_on_any_node(
         await until(lambda: not len(copies_of(cache)))
 
 
-@pytest.mark.parametrize("by", ["tag", "prefix", "large prefix"])
+@pytest.mark.parametrize("by", ["tag", "prefix"])
 async def test_neither_copies_nor_scans_wait_for_a_long_sweep(
     cluster: Cluster, routing: Routing, monkeypatch: pytest.MonkeyPatch, by: str
 ) -> None:
     monkeypatch.setattr(Sweeps, "remove", lambda *_: asyncio.Event().wait())
     monkeypatch.setattr("cacheservice.node.invalidation.coordination.SWEEP_WAIT_DIVISOR", 10**9)
-    monkeypatch.setattr("cacheservice.server.tracking.tracker.MAX_SWEPT", int(by == "prefix"))
     await cluster.start("n1")
     cache, other = await cluster.near(routing), await cluster.client()
     await other.set("near:1", b"1", tags=["t"])
     await other.set("near:2", b"2")
     await holding(cache, "near:1", "near:2")
     await (other.invalidate_tag("t") if by == "tag" else other.invalidate_prefix("near:1"))
-    left = int(by == "prefix" and routing != "proxy")
+    left = int(routing == "direct")
     await until(lambda: len(copies_of(cache)) == left)
     assert [each.key async for each in other.scan()] == ["near:2"]
     assert await cache.get("near:1") is None
 
 
-@pytest.mark.parametrize("resource", ["readers of keys", "tracking clients"])
-async def test_a_node_without_room_has_copies_dropped(cluster: Cluster, resource: str) -> None:
+@pytest.mark.parametrize(
+    ("routing", "resource"),
+    [
+        ("direct", "holders of keys"),
+        ("direct", "near caches"),
+        ("proxy", "readers of keys"),
+        ("proxy", "tracking clients"),
+    ],
+)
+async def test_a_node_without_room_has_copies_dropped(
+    cluster: Cluster, routing: Routing, resource: str
+) -> None:
     await cluster.start("n1")
-    cache, other = await cluster.near(), await cluster.client()
+    cache, other = await cluster.near(routing), await cluster.client()
     await other.set_many({"near:1": b"1", "near:2": b"2"})
     await holding(cache, "near:1", "near:2")
     budget = gateway_of(cluster.servers["n1"]).budgets.by_resource[resource]
     budget.limit = 0
     await other.delete("near:2")
     await cache.get("near:3")
+    await cache.get("near:3")
     await dropped(cache, "near:1")
     await cache.close()
     await until(lambda: not budget.total)
 
 
-async def test_a_refused_client_asks_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_refused_client_asks_again(
+    cluster: Cluster, routing: Routing, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.client.near_cache.holder.RETRY_SECONDS", 0.01)
     monkeypatch.setattr("cacheservice.client.near_cache.tracked.watch.RETRY_SECONDS", 0.01)
     await cluster.start("n1")
-    budget = gateway_of(cluster.servers["n1"]).budgets.by_resource["tracking clients"]
+    resource = "near caches" if routing == "direct" else "tracking clients"
+    budget = gateway_of(cluster.servers["n1"]).budgets.by_resource[resource]
     limit, budget.limit = budget.limit, 0
-    cache, other = await cluster.client(near_cache=NearCache()), await cluster.client()
+    cache, other = await cluster.client(routing=routing, near_cache=NearCache()), await cluster.client()
     for value in (b"1", b"2"):
         await other.set("k", value)
         assert await cache.get("k") == value
@@ -361,19 +382,19 @@ async def test_a_refused_client_asks_again(cluster: Cluster, monkeypatch: pytest
 
 
 @pytest.mark.usefixtures("transport")
-async def test_clients_share_one_watch(cluster: Cluster, routing: Routing) -> None:
+async def test_clients_share_one_watch(cluster: Cluster) -> None:
     await cluster.start("n1")
-    caches = [await cluster.near(routing) for _ in range(3)]
+    caches = [await cluster.near("proxy") for _ in range(3)]
     assert watch_count(cluster.servers["n1"]) == 1
     for cache in caches:
         await cache.close()
     await until(lambda: not watch_count(cluster.servers["n1"]))
 
 
-async def test_without_watch_nothing_is_served(cluster: Cluster, routing: Routing) -> None:
+async def test_without_watch_nothing_is_served(cluster: Cluster) -> None:
     await cluster.start("n1")
     stop_watches(cluster.servers["n1"])
-    cache = await cluster.client(routing=routing, near_cache=NearCache())
+    cache = await cluster.client(routing="proxy", near_cache=NearCache())
     await cache.set("a", b"v")
     for _ in range(3):
         assert await cache.get("a") == b"v"
@@ -381,17 +402,16 @@ async def test_without_watch_nothing_is_served(cluster: Cluster, routing: Routin
 
 
 @pytest.fixture
-async def threads(cluster: Cluster) -> AsyncIterator[SyncClient]:
+async def threads(cluster: Cluster, routing: Routing) -> AsyncIterator[SyncClient]:
     """A SyncClient with copies of the keys a and b, whose background thread pauses."""
     await cluster.start("n1")
     await (await cluster.client()).set_many({"a": b"1", "b": b"2"})
-    cache: SyncClient = SyncClient(cluster.address("n1"), timeout=20, near_cache=NearCache())
+    cache: SyncClient = SyncClient(cluster.address("n1"), routing=routing, timeout=20, near_cache=NearCache())
     is_held, may_go_on = threading.Event(), threading.Event()
 
     async def hold(client: Client) -> None:
         for key in "ab":
             await kept(client, key)
-        copies_of(client).live_until = math.inf
         is_held.set()
         assert may_go_on.wait(DEADLINE_SECONDS)
 
@@ -401,6 +421,39 @@ async def threads(cluster: Cluster) -> AsyncIterator[SyncClient]:
     may_go_on.set()
     await asyncio.to_thread(cache.close)
     await holding
+
+
+@pytest.mark.usefixtures("transport")
+async def test_a_namespace_turns_the_near_cache_on_and_other_calls_stay_in_their_thread() -> None:
+    def use(cache: SyncClient) -> None:
+        cache.set_many({"exact:1": b"1", "plain:1": b"1"})
+        wait_until(lambda: cache.get("exact:1") and cache.near_cache_stats.hits, "a copy serves a read")
+        cache._run = None
+        for value in (b"2", b"3"):
+            cache.set("exact:1", value)
+            assert (cache.get("exact:1"), cache.get("plain:1")) == (value, b"1")
+            assert cache.get_or_load("plain:1", bytes) == b"1"
+            assert cache.delete("exact:2") is False
+            del cache._run
+            wait_until(lambda: cache.get("exact:1") and peek_copy(cache, "exact:1"), "there is a copy")
+            cache._run = None
+
+    async with LocalCluster(namespaces={"exact": {"near_cache": True}}) as nodes:
+        cache = SyncClient(nodes.addresses, timeout=20)
+        try:
+            await asyncio.to_thread(use, cache)
+        finally:
+            await asyncio.to_thread(cache.close)
+
+
+def test_the_clients_of_a_process_share_the_default_size() -> None:
+    first, second, own = Copies(None), Copies(None), Copies(PROCESS_BYTES)
+    for copies in (first, own, second):
+        for key in "abc":
+            copy = Copy(key, Lease(), 0)
+            copy.set_value(bytes(PROCESS_BYTES // 5))
+            copies.add(copy)
+    assert [len(each) for each in (first, second, own)] == [3, 1, 3]
 
 
 async def test_a_hit_stays_in_the_calling_thread(threads: SyncClient) -> None:
@@ -491,10 +544,15 @@ async def test_strict_keys_are_never_kept(routing: Routing) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["lru", "lfu", "s3fifo", "adaptive"])
-async def test_a_key_that_is_read_only_from_its_copy_is_not_evicted(policy: str) -> None:
+async def test_a_key_that_is_read_only_from_its_copy_is_not_evicted(
+    policy: str, routing: Routing, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cacheservice.client.near_cache.stream.REPORT_SECONDS", 0.001)
     async with (
         LocalCluster(max_memory=4 << 20, policy=policy) as nodes,
-        Client(nodes.addresses, timeout=20, near_cache=NearCache(prefixes=("near:",))) as cache,
+        Client(
+            nodes.addresses, routing=routing, timeout=20, near_cache=NearCache(prefixes=("near:",))
+        ) as cache,
     ):
         await cache.set_many({"near:used": b"v", "near:unused": b"v"})
         await hears(cache)

@@ -12,14 +12,13 @@ from typing import Any
 import pytest
 
 from cacheservice.client import Client, NearCache, SyncClient
-from cacheservice.client.near_cache.tracked.reads import read_collection
+from cacheservice.client.near_cache.tracked.reads import TrackedReads
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import WrongKind
 from cacheservice.limits import MAX_MEMBER_BYTES
 from tests.stubs import collection_stub
 from tests.unit.client.internals import cached_requests, set_clock_ahead
 from tests.unit.client.near_cache.cluster import DEADLINE_SECONDS, Cluster, Routing, copies_of, until
-from tests.unit.client.near_cache.copies import live
 from tests.unit.server.internals import node_of
 from tests.unit.server.reports import ring_at
 from tests.unit.server.serving import channel_to
@@ -115,7 +114,7 @@ async def test_a_client_reads_its_own_writes_and_loads_without_events(
     async def load(_: str) -> list[bytes]:
         return [b"x", b"y", b"z"]
 
-    cache = await cluster.near()
+    cache = await cluster.near("proxy")
     monkeypatch.setattr("cacheservice.server.tracking.tracker.Tracker._queue", lambda *_: None)
     recent = cache.list(KEY)
     for size in (1, 2):
@@ -135,7 +134,6 @@ async def test_a_response_outlives_neither_the_hash_nor_a_field(cluster: Cluster
         await fields.set({"a": b"1"}, ttl=ttl, field_ttl=field_ttl)
         await kept(cluster, fields.size)
         [request] = cached_requests(copies, KEY)
-        copies.live_until = inf
         set_clock_ahead(copies, 300)
         assert copies.get_response(KEY, request) is not None
         set_clock_ahead(copies, 600)
@@ -148,7 +146,7 @@ async def test_uncacheable_reads_always_reach_a_node(cluster: Cluster) -> None:
     await group.add("a")
     await far.add("b")
     await kept(cluster, group.members)
-    reads: list[Read] = [group.random, partial(group.union, far.key), far.members, cache.list(KEY).range]
+    reads: list[Read] = [group.random, partial(group.union, far.key), far.members]
     for read in reads * 2:
         before = await cluster.asked(cache)
         await read()
@@ -222,7 +220,8 @@ async def test_the_primary_allows_a_copy_through_any_node_but_only_if_asked(
 async def test_a_copy_needs_terms_of_the_same_ring_and_cannot_be_changed(
     terms: pb.CopyTerms | None, calls: int
 ) -> None:
-    copies, _ = live()
+    near = TrackedReads(NearCache(), nearest=False)
+    near.store.live_until, near.store.ring_epoch = inf, 1
     sent = []
 
     async def send(key: str, _: object) -> pb.ListRangeResponse:
@@ -230,6 +229,6 @@ async def test_a_copy_needs_terms_of_the_same_ring_and_cannot_be_changed(
         return pb.ListRangeResponse(elements=[b"a"], size=1, version=1, copy_terms=terms)
 
     for _attempt in range(3):
-        response = await read_collection(copies, KEY, pb.ListRangeRequest(key=KEY, unlimited=True), send)
+        response = await near.read_collection(KEY, pb.ListRangeRequest(key=KEY, unlimited=True), send)
         assert response.elements.pop() == b"a"
     assert len(sent) == calls

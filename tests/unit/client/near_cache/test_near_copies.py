@@ -15,8 +15,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from cacheservice.client import NearCache
 from cacheservice.client.batching.batch import Versioned
+from cacheservice.client.near_cache.copies import COPY_BYTES, MAX_RESPONSES
 from cacheservice.client.near_cache.tracked import store as module
-from cacheservice.client.near_cache.tracked.store import COPY_BYTES, NearCacheStore, Ticket
+from cacheservice.client.near_cache.tracked.store import Ticket, TrackedStore
 from cacheservice.client.near_cache.tracked.watch import LIVE_SECONDS, NearWatch, TrackedStream
 from cacheservice.driver.v1 import driver_pb2 as pb
 from tests.effort import examples
@@ -37,174 +38,173 @@ def found(version: int = 1, value: bytes = b"v", **fields: Any) -> Versioned:
     return Versioned(value, version, 0, 1, True)._replace(**fields)
 
 
-def keep(copies: NearCacheStore, key: str, *reads: Versioned) -> None:
+def keep(store: TrackedStore, key: str, *reads: Versioned) -> None:
     for read in reads or (found(),):
-        copies.offer(key, read, copies.begin())
+        store.offer(key, read, store.begin())
 
 
 def test_responses_of_different_versions_are_never_kept_together() -> None:
-    copies, _ = live()
+    store, _ = live()
     for request, version in ((b"a", 1), (b"b", 2), (b"c", 1), (b"d", 2)):
-        copies.offer_response("k", request, found(version), copies.begin())
-    assert [copies.get_response("k", request) for request in (b"a", b"b", b"c", b"d")] == [
+        store.offer_response("k", request, found(version), store.begin())
+    assert [store.copies.get_response("k", request) for request in (b"a", b"b", b"c", b"d")] == [
         None,
         b"v",
         None,
         b"v",
     ]
-    copies.live_until = 0
-    assert copies.get_response("k", b"b") is None
+    store.live_until = 0
+    assert store.copies.get_response("k", b"b") is None
 
 
 def test_a_response_that_a_change_overtook_is_not_kept() -> None:
-    copies, _ = live()
-    ticket = copies.begin()
-    copies.changed(["k"])
-    copies.offer_response("k", b"a", found(1), ticket)
-    assert copies.get_response("k", b"a") is None
+    store, _ = live()
+    ticket = store.begin()
+    store.changed(["k"])
+    store.offer_response("k", b"a", found(1), ticket)
+    assert store.copies.get_response("k", b"a") is None
 
 
 def test_a_later_response_does_not_prolong_earlier_ones() -> None:
-    copies, time = live()
-    copies.offer_response("k", b"a", found(ttl_ms=1_000), copies.begin())
-    copies.offer_response("k", b"b", found(), copies.begin())
+    store, time = live()
+    store.offer_response("k", b"a", found(ttl_ms=1_000), store.begin())
+    store.offer_response("k", b"b", found(), store.begin())
     time.now += 1
-    assert copies.get_response("k", b"a") is None
+    assert store.copies.get_response("k", b"a") is None
 
 
-@pytest.mark.parametrize(("max_bytes", "most"), [(5_000, 3), (1 << 30, module.MAX_RESPONSES)])
+@pytest.mark.parametrize(("max_bytes", "most"), [(5_000, 3), (1 << 30, MAX_RESPONSES)])
 def test_the_oldest_responses_make_room(max_bytes: int, most: int) -> None:
-    copies, _ = live(max_bytes)
+    store, _ = live(max_bytes)
     requests = [b"%d" % number for number in range(most + 5)]
     for request in requests:
-        copies.offer_response("k", request, found(value=bytes(1_000)), copies.begin())
-    assert [request for request in requests if copies.get_response("k", request)] == requests[-most:]
+        store.offer_response("k", request, found(value=bytes(1_000)), store.begin())
+    assert [request for request in requests if store.copies.get_response("k", request)] == requests[-most:]
 
 
 def test_responses_and_values_share_the_bound() -> None:
-    copies, _ = live(5_000)
-    keep(copies, "value", found(value=bytes(2_000)))
+    store, _ = live(5_000)
+    keep(store, "value", found(value=bytes(2_000)))
     for request, size in ((b"a", 1_000), (b"b", 1_000), (b"too large", 5_000)):
-        copies.offer_response("k", request, found(value=bytes(size)), copies.begin())
-    assert (copies.get("value"), copies.get_response("k", b"too large")) == (None, None)
-    assert copies.get_response("k", b"a") == bytes(1_000)
+        store.offer_response("k", request, found(value=bytes(size)), store.begin())
+    assert (store.copies.get("value"), store.copies.get_response("k", b"too large")) == (None, None)
+    assert store.copies.get_response("k", b"a") == bytes(1_000)
 
 
 def test_a_copy_lives_as_long_as_its_entry_from_when_it_was_asked_for() -> None:
-    copies, time = live()
-    ticket = copies.begin()
+    store, time = live()
+    ticket = store.begin()
     time.now += 1.0
-    copies.offer("k", found(ttl_ms=1_500), ticket)
+    store.offer("k", found(ttl_ms=1_500), ticket)
     time.now += 0.4
-    assert copies.get("k") == b"v"
+    assert store.copies.get("k") == b"v"
     time.now += 0.1
-    assert copies.get("k") is None
-    assert len(copies) == 0
+    assert store.copies.get("k") is None
 
 
 def test_only_fresh_values_of_the_current_ring_are_kept() -> None:
-    copies, _ = live()
-    keep(copies, "k", found(is_cacheable=False), found(ring_epoch=2))
-    assert len(copies) == 0
+    store, _ = live()
+    keep(store, "k", found(is_cacheable=False), found(ring_epoch=2))
+    assert len(store.copies) == 0
 
 
 def test_an_empty_value_is_kept() -> None:
-    copies, _ = live()
-    keep(copies, "k", found(value=b""))
-    assert copies.get("k") == b""
+    store, _ = live()
+    keep(store, "k", found(value=b""))
+    assert store.copies.get("k") == b""
 
 
 def test_while_the_nodes_are_not_heard_nothing_is_served() -> None:
-    copies, time = live()
-    keep(copies, "k")
-    copies.live_until = time.now
-    assert copies.get("k") is None
-    copies.live_until = FOR_EVER
-    assert copies.get("k") == b"v"
+    store, time = live()
+    keep(store, "k")
+    store.live_until = time.now
+    assert store.copies.get("k") is None
+    store.live_until = FOR_EVER
+    assert store.copies.get("k") == b"v"
 
 
 def test_the_higher_version_stays() -> None:
-    copies, _ = live()
-    keep(copies, "k", found(5, b"new"), found(4, b"old"))
-    assert copies.get("k") == b"new"
+    store, _ = live()
+    keep(store, "k", found(5, b"new"), found(4, b"old"))
+    assert store.copies.get("k") == b"new"
 
 
 def test_a_read_that_was_in_flight_while_its_key_changed_is_not_kept() -> None:
-    copies, _ = live()
-    ticket = copies.begin()
-    copies.changed(["k"])
-    copies.offer("k", found(5), ticket)
-    assert copies.get("k") is None
-    copies.offer("k", found(6), copies.begin())
-    assert copies.get("k") == b"v"
+    store, _ = live()
+    ticket = store.begin()
+    store.changed(["k"])
+    store.offer("k", found(5), ticket)
+    assert store.copies.get("k") is None
+    store.offer("k", found(6), store.begin())
+    assert store.copies.get("k") == b"v"
 
 
 def test_a_read_that_too_many_changes_passed_by_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_REMEMBERED", 10)
-    copies, _ = live()
-    ticket = copies.begin()
-    copies.changed(["k", *"0123456789"])
-    copies.offer("k", found(), ticket)
-    assert copies.get("k") is None
-    assert len(remembered_changes(copies)) == 10
+    store, _ = live()
+    ticket = store.begin()
+    store.changed(["k", *"0123456789"])
+    store.offer("k", found(), ticket)
+    assert store.copies.get("k") is None
+    assert len(remembered_changes(store)) == 10
 
 
 def test_own_writes_drop_what_was_read_before_they_completed() -> None:
-    copies, _ = live()
-    keep(copies, "k")
-    with copies.writing(["k"]):
-        assert copies.get("k") is None
-        ticket = copies.begin()
-        keep(copies, "k")
-    assert copies.get("k") is None
-    copies.offer("k", found(), ticket)
-    assert copies.get("k") is None
-    keep(copies, "k", found(2))
-    assert copies.get("k") == b"v"
+    store, _ = live()
+    keep(store, "k")
+    with store.writing(["k"]):
+        assert store.copies.get("k") is None
+        ticket = store.begin()
+        keep(store, "k")
+    assert store.copies.get("k") is None
+    store.offer("k", found(), ticket)
+    assert store.copies.get("k") is None
+    keep(store, "k", found(2))
+    assert store.copies.get("k") == b"v"
 
 
 def test_bytes_are_bounded_and_the_least_recently_used_go() -> None:
     each = COPY_BYTES + 1 + 100
-    copies, _ = live(3 * each)
+    store, _ = live(3 * each)
     for key in "abc":
-        keep(copies, key, found(value=bytes(100)))
-    assert copies.get("a") is not None
-    keep(copies, "d", found(value=bytes(100)))
-    keep(copies, "e", found(value=bytes(3 * each)))
-    assert [key for key in "abcde" if copies.get(key) is not None] == ["a", "c", "d"]
+        keep(store, key, found(value=bytes(100)))
+    assert store.copies.get("a") is not None
+    keep(store, "d", found(value=bytes(100)))
+    keep(store, "e", found(value=bytes(3 * each)))
+    assert [key for key in "abcde" if store.copies.get(key) is not None] == ["a", "c", "d"]
 
 
 def test_a_use_by_another_thread_counts_for_eviction() -> None:
-    copies, _ = live(3 * (COPY_BYTES + 2))
+    store, _ = live(3 * (COPY_BYTES + 2))
     for key in "abc":
-        keep(copies, key)
-    assert [copies.peek(key) for key in "aba"] == [b"v"] * 3
+        keep(store, key)
+    assert [store.copies.get(key) for key in "ba"] == [b"v"] * 2
     for key in "de":
-        keep(copies, key)
-    assert [key for key in "abcde" if copies.peek(key)] == ["a", "d", "e"]
+        keep(store, key)
+    assert [key for key in "abcde" if store.copies.get(key)] == ["a", "d", "e"]
 
 
 def test_another_thread_gets_no_copy_that_has_expired() -> None:
-    copies, time = live()
-    keep(copies, "k", found(ttl_ms=1_000))
-    assert copies.peek("k") == b"v"
+    store, time = live()
+    keep(store, "k", found(ttl_ms=1_000))
+    assert store.copies.get("k") == b"v"
     time.now += 1
-    assert copies.peek("k") is None
+    assert store.copies.get("k") is None
 
 
 def test_another_thread_gets_no_copy_that_was_dropped_before_the_nodes_were_heard_again() -> None:
     def now() -> float:
         """Does what the event loop may do in the middle of `peek`."""
-        if len(copies):
-            copies.changed(["k"])
-            copies.live_until = FOR_EVER
+        if len(store.copies):
+            store.changed(["k"])
+            store.live_until = FOR_EVER
         return 1_000.0
 
-    copies = NearCacheStore(1 << 20, now)
-    copies.ring_epoch = 1
-    copies.offer("k", found(), Ticket(0, 0, 0.0))
-    assert len(copies) == 1
-    assert copies.peek("k") is None
+    store = TrackedStore(1 << 20, now)
+    store.ring_epoch = 1
+    store.offer("k", found(), Ticket(0, 0, 0.0))
+    assert len(store.copies) == 1
+    assert store.copies.get("k") is None
 
 
 def test_options_are_checked() -> None:
@@ -222,11 +222,11 @@ def test_options_are_checked() -> None:
 
 
 def test_a_read_that_was_in_flight_when_everything_was_dropped_is_not_kept() -> None:
-    copies, _ = live()
-    ticket = copies.begin()
-    copies.clear()
-    copies.offer("k", found(), ticket)
-    assert copies.get("k") is None
+    store, _ = live()
+    ticket = store.begin()
+    store.clear()
+    store.offer("k", found(), ticket)
+    assert store.copies.get("k") is None
 
 
 def heard(source: TrackedStream, now: float, epoch: int = 1, **changes: Any) -> None:
@@ -237,24 +237,24 @@ def heard(source: TrackedStream, now: float, epoch: int = 1, **changes: Any) -> 
 
 
 def test_copies_live_while_the_streams_that_were_used_are_heard_and_agree() -> None:
-    copies, time = live()
-    watch = NearWatch(copies, (), is_direct=True, now=time)
+    store, time = live()
+    watch = NearWatch(store, ())
     first, second, unused = (TrackedStream(watch, lambda _: None) for _ in range(3))
     heard(first, time.now)
     first.receive(TRACKED)
     first.responded()
-    keep(copies, "k")
+    keep(store, "k")
     unused.ended()
-    assert copies.get("k") == b"v"
+    assert store.copies.get("k") == b"v"
     second.responded()
-    assert (copies.get("k"), len(copies)) == (None, 1)
+    assert (store.copies.get("k"), len(store.copies)) == (None, 1)
     heard(second, time.now, epoch=2)
-    assert len(copies) == 0
+    assert len(store.copies) == 0
 
 
 def test_a_slow_first_response_does_not_age_all_later_ones() -> None:
-    copies, time = live()
-    source = TrackedStream(NearWatch(copies, (), is_direct=True, now=time), lambda _: None)
+    store, time = live()
+    source = TrackedStream(NearWatch(store, ()), lambda _: None)
     time.now += 2 * LIVE_SECONDS
     while source.asked:
         heard(source, time.now)
@@ -282,8 +282,8 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.copies, self.time = live()
-        self.watch = NearWatch(self.copies, (), is_direct=True, now=self.time)
+        self.store, self.time = live()
+        self.watch = NearWatch(self.store, ())
         self.streams: dict[str, Stream] = {}
         self.sources: dict[str, TrackedStream] = {}
         self.current = dict.fromkeys(KEYS, 1)
@@ -316,7 +316,7 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
 
     @rule(key=st.sampled_from(KEYS), by=st.sampled_from(["another", "own write", "own invalidation"]))
     def change(self, key: str, by: str) -> None:
-        with self.copies.writing([key] if by == "own write" else []):
+        with self.store.writing([key] if by == "own write" else []):
             self.current[key] += 1
             self.written[key].append((self.time.now, self.current[key]))
             for stream in self.streams.values():
@@ -324,7 +324,7 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
                     stream.tracked.remove(key)
                     stream.say(partial(heard, now=self.time.now, keys=[key]))
         if by == "own invalidation":
-            self.watch.invalidated(is_everywhere=True)
+            self.watch.clear()
         if by != "another":
             self.own[key] = self.current[key]
 
@@ -336,7 +336,7 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from(NODES), key=st.sampled_from(KEYS), is_quick=st.booleans())
     def read(self, name: str, key: str, is_quick: bool) -> None:
-        answer = key, found(self.current[key], b"%d" % self.current[key]), self.copies.begin()
+        answer = key, found(self.current[key], b"%d" % self.current[key]), self.store.begin()
 
         def respond(source: TrackedStream) -> None:
             source.responded()
@@ -351,13 +351,12 @@ class NearCacheBesideACluster(RuleBasedStateMachine):
     @rule()
     def take_answers(self) -> None:
         while self.answers:
-            self.copies.offer(*self.answers.pop())
+            self.store.offer(*self.answers.pop())
 
     @invariant()
     def is_not_too_old(self) -> None:
         for key in KEYS:
-            value = self.copies.peek(key)
-            assert value == self.copies.get(key)
+            value = self.store.copies.get(key)
             if value is not None:
                 overwritten = self.time.now - LIVE_SECONDS
                 least = [version for moment, version in self.written[key] if moment < overwritten]

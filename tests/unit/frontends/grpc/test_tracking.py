@@ -18,7 +18,7 @@ from tests.waiting import until
 async def test_reports_queue_behind_responses_up_to_a_bound(stack: AsyncExitStack) -> None:
     gateway, sent = gateway_of(await started(stack)), list[bytes]()
     context: Any = SimpleNamespace(send=sent.append, is_behind=lambda: True)
-    tracking = StreamTracking(gateway, Caller(""), context, pb.TrackRequest(this_node_only=True))
+    tracking = StreamTracking(gateway, Caller(""), context, pb.TrackRequest())
     stack.callback(tracking.close)
     await until(lambda: sent)
     flood_with_reports(tracking)

@@ -173,12 +173,11 @@ async def test_keys_that_cannot_be_tracked_are_invalidated(monkeypatch: pytest.M
     ],
     ids=["gap", "another ring", "a later term", "cut off", "silent"],
 )
-@pytest.mark.parametrize("is_direct", [True, False])
-async def test_the_feed_flushes_when_a_doubt_begins_and_ends(doubt: dict[str, Any], is_direct: bool) -> None:
+async def test_the_feed_flushes_when_a_doubt_begins_and_ends(doubt: dict[str, Any]) -> None:
     flushes: list[bool] = []
     feed = change_feed.ClusterFeed(
         "n1",
-        WatchRequest(heartbeats_only=is_direct),
+        WatchRequest(),
         print,
         lambda: flushes.append(feed.covers("k")),
         lambda: None,

@@ -104,17 +104,31 @@ async def test_an_application_watches_what_it_may_read(start: Start, identity: C
         assert keys[-1] == "product:1"
 
 
+@pytest.mark.parametrize("routing", ["direct", "proxy"])
 async def test_a_near_cache_loses_its_copies_with_the_right_to_read_them(
-    start: Start, identity: Callable[[str], Tls], rules: Path
+    start: Start, identity: Callable[[str], Tls], rules: Path, routing: Any
+) -> None:
+    address = address_of(await start())
+    tls = identity("shop.test")
+    async with Client(address, routing=routing, tls=tls, timeout=20, near_cache=NearCache()) as shop:
+        await shop.set("cart:1", b"1")
+        while not shop.near_cache_stats.hits:
+            await shop.get("cart:1")
+        write(rules, RULES.replace(', "cart:"]', "]"))
+        while (await shop.get_many(["cart:1"], return_errors=True))["cart:1"] == b"1":
+            await asyncio.sleep(0.01)
+        await until(lambda: not shop.near_cache_stats.copies)
+
+
+async def test_a_near_cache_gets_no_copy_of_a_key_that_it_may_not_read(
+    start: Start, identity: Callable[[str], Tls]
 ) -> None:
     address = address_of(await start())
     async with Client(address, tls=identity("shop.test"), timeout=20, near_cache=NearCache()) as shop:
-        near: Any = shop._near
-        await shop.set("cart:1", b"1")
-        while near.copies.get("cart:1") is None:
-            await shop.get("cart:1")
-        write(rules, RULES.replace(', "cart:"]', "]"))
-        await until(lambda: not len(near.copies))
+        while not shop.near_cache_stats.hits:
+            found = await shop.get_many(["user:1", "cart:1"], return_errors=True)
+            assert isinstance(found["user:1"], PermissionDenied)
+        assert shop.near_cache_stats.copies == 1
 
 
 async def test_a_near_cache_hears_nothing_of_a_key_that_it_may_not_read(
@@ -123,13 +137,15 @@ async def test_a_near_cache_hears_nothing_of_a_key_that_it_may_not_read(
     address = address_of(await start())
     async with (
         Client(address, tls=identity("anna.test"), timeout=20) as anna,
-        Client(address, tls=identity("shop.test"), timeout=20, near_cache=NearCache()) as shop,
+        Client(
+            address, routing="proxy", tls=identity("shop.test"), timeout=20, near_cache=NearCache()
+        ) as shop,
     ):
         near: Any = shop._near
-        while "cart:1" not in near.copies._recent_changes:
+        while "cart:1" not in near.store._recent_changes:
             await shop.get_many(["user:1", "cart:1"], return_errors=True)
             await anna.set_many({"user:1": b"", "cart:1": b""})
-        assert "user:1" not in near.copies._recent_changes
+        assert "user:1" not in near.store._recent_changes
 
 
 async def test_one_application_leaves_places_for_other_watchers(
