@@ -390,8 +390,10 @@ type Topology struct {
 	Origins []*OriginSettings `protobuf:"bytes,10,rep,name=origins,proto3" json:"origins,omitempty"`
 	// About how many clients load values through this node, rounded up; 0 if no origin has max_concurrent_loads.
 	LoadingClients uint32 `protobuf:"varint,11,opt,name=loading_clients,json=loadingClients,proto3" json:"loading_clients,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The keys of namespaces with near_cache = true, of which clients that route by the ring keep exact copies.
+	NearCacheKeys *KeySet `protobuf:"bytes,12,opt,name=near_cache_keys,json=nearCacheKeys,proto3" json:"near_cache_keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Topology) Reset() {
@@ -499,6 +501,13 @@ func (x *Topology) GetLoadingClients() uint32 {
 		return x.LoadingClients
 	}
 	return 0
+}
+
+func (x *Topology) GetNearCacheKeys() *KeySet {
+	if x != nil {
+		return x.NearCacheKeys
+	}
+	return nil
 }
 
 // The limits on the loads from one database or service behind the cache.
@@ -770,7 +779,7 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\rvirtual_nodes\x18\v \x01(\rR\fvirtualNodes\x12-\n" +
 	"\x12replication_factor\x18\f \x01(\rR\x11replicationFactor\x12\x1a\n" +
 	"\bprotocol\x18\r \x01(\rR\bprotocol\x12\x1c\n" +
-	"\tcolocated\x18\x0e \x03(\tR\tcolocated\"\xf1\x03\n" +
+	"\tcolocated\x18\x0e \x03(\tR\tcolocated\"\xb2\x04\n" +
 	"\bTopology\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1d\n" +
@@ -785,7 +794,8 @@ const file_cacheservice_v1_cluster_proto_rawDesc = "" +
 	"\rretained_keys\x18\t \x01(\v2\x17.cacheservice.v1.KeySetR\fretainedKeys\x129\n" +
 	"\aorigins\x18\n" +
 	" \x03(\v2\x1f.cacheservice.v1.OriginSettingsR\aorigins\x12'\n" +
-	"\x0floading_clients\x18\v \x01(\rR\x0eloadingClients\"\x88\x01\n" +
+	"\x0floading_clients\x18\v \x01(\rR\x0eloadingClients\x12?\n" +
+	"\x0fnear_cache_keys\x18\f \x01(\v2\x17.cacheservice.v1.KeySetR\rnearCacheKeys\"\x88\x01\n" +
 	"\x0eOriginSettings\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -857,17 +867,18 @@ var file_cacheservice_v1_cluster_proto_depIdxs = []int32{
 	6,  // 3: cacheservice.v1.Topology.protected_keys:type_name -> cacheservice.v1.KeySet
 	6,  // 4: cacheservice.v1.Topology.retained_keys:type_name -> cacheservice.v1.KeySet
 	5,  // 5: cacheservice.v1.Topology.origins:type_name -> cacheservice.v1.OriginSettings
-	4,  // 6: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
-	4,  // 7: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
-	2,  // 8: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
-	8,  // 9: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
-	7,  // 10: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
-	9,  // 11: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
-	10, // [10:12] is the sub-list for method output_type
-	8,  // [8:10] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	6,  // 6: cacheservice.v1.Topology.near_cache_keys:type_name -> cacheservice.v1.KeySet
+	4,  // 7: cacheservice.v1.DescribeResponse.topology:type_name -> cacheservice.v1.Topology
+	4,  // 8: cacheservice.v1.WatchTopologyResponse.topology:type_name -> cacheservice.v1.Topology
+	2,  // 9: cacheservice.v1.ClusterService.Describe:input_type -> cacheservice.v1.DescribeRequest
+	8,  // 10: cacheservice.v1.ClusterService.WatchTopology:input_type -> cacheservice.v1.WatchTopologyRequest
+	7,  // 11: cacheservice.v1.ClusterService.Describe:output_type -> cacheservice.v1.DescribeResponse
+	9,  // 12: cacheservice.v1.ClusterService.WatchTopology:output_type -> cacheservice.v1.WatchTopologyResponse
+	11, // [11:13] is the sub-list for method output_type
+	9,  // [9:11] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_cluster_proto_init() }

@@ -4049,9 +4049,388 @@ func (*ExchangeResponse_Flat) isExchangeResponse_Batch() {}
 
 func (*ExchangeResponse_Track) isExchangeResponse_Batch() {}
 
-// Makes the node track the stream's later reads for a near cache: GetColumns without values_only, and reads of
-// collections with for_copy. It reports the next change of each such key once, in Changes. That includes eviction and
-// invalidations by tag or prefix, but not expiry.
+// A message of a near cache. Its parts apply in this order: `confirmed`, `uses`, `release`, and then the request.
+type HoldRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Not 0: asks for the leases, and for copies of `reads`. The node responds at once, with the same id. A message with
+	// 0 gets no response.
+	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// Up to 1,000 reads: `get`, or a `collection` operation that reads one key. Of a `get`, only the key counts, and
+	// whether it has `lease`: it then gets no copy of a MISS, and never a lease to load.
+	Reads []*KeyOperation `protobuf:"bytes,2,rep,name=reads,proto3" json:"reads,omitempty"`
+	// The number of the last Recall whose copies the caller has dropped.
+	Confirmed uint64 `protobuf:"varint,3,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	// The reads that copies have served since they were last reported; up to 1,000.
+	Uses []*CopyUse `protobuf:"bytes,4,rep,name=uses,proto3" json:"uses,omitempty"`
+	// True: the caller has dropped all copies and leases of this stream, and will close it. Writes stop waiting for it.
+	Release bool `protobuf:"varint,5,opt,name=release,proto3" json:"release,omitempty"`
+	// In the first message: how operators know this process, as "host/pid". The first 100 characters are kept.
+	Holder        string `protobuf:"bytes,6,opt,name=holder,proto3" json:"holder,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HoldRequest) Reset() {
+	*x = HoldRequest{}
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HoldRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HoldRequest) ProtoMessage() {}
+
+func (x *HoldRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HoldRequest.ProtoReflect.Descriptor instead.
+func (*HoldRequest) Descriptor() ([]byte, []int) {
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *HoldRequest) GetRequestId() uint64 {
+	if x != nil {
+		return x.RequestId
+	}
+	return 0
+}
+
+func (x *HoldRequest) GetReads() []*KeyOperation {
+	if x != nil {
+		return x.Reads
+	}
+	return nil
+}
+
+func (x *HoldRequest) GetConfirmed() uint64 {
+	if x != nil {
+		return x.Confirmed
+	}
+	return 0
+}
+
+func (x *HoldRequest) GetUses() []*CopyUse {
+	if x != nil {
+		return x.Uses
+	}
+	return nil
+}
+
+func (x *HoldRequest) GetRelease() bool {
+	if x != nil {
+		return x.Release
+	}
+	return false
+}
+
+func (x *HoldRequest) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
+}
+
+// Reads that a copy has served. They count in the node's statistics, and as a use of the entry.
+type CopyUse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The copy's key.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// How many.
+	Reads uint32 `protobuf:"varint,2,opt,name=reads,proto3" json:"reads,omitempty"`
+	// True: the copy is that of a MISS, or of a collection that does not exist.
+	Missing       bool `protobuf:"varint,3,opt,name=missing,proto3" json:"missing,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CopyUse) Reset() {
+	*x = CopyUse{}
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CopyUse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CopyUse) ProtoMessage() {}
+
+func (x *CopyUse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CopyUse.ProtoReflect.Descriptor instead.
+func (*CopyUse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *CopyUse) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *CopyUse) GetReads() uint32 {
+	if x != nil {
+		return x.Reads
+	}
+	return 0
+}
+
+func (x *CopyUse) GetMissing() bool {
+	if x != nil {
+		return x.Missing
+	}
+	return false
+}
+
+// A message to a near cache. Apply `recall` first, then the copies, and then the leases.
+type HoldResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// That of the request; 0 if this message has only a recall.
+	RequestId uint64 `protobuf:"varint,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// Present: drop these copies, and then send its number as `confirmed`.
+	Recall *Recall `protobuf:"bytes,2,opt,name=recall,proto3" json:"recall,omitempty"`
+	// For so many milliseconds from the sending of the request, this stream's copies that are not exact may be served.
+	// 0 grants nothing, and takes nothing away.
+	LeaseMs uint32 `protobuf:"varint,3,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
+	// The same for its exact copies.
+	ExactLeaseMs uint32 `protobuf:"varint,4,opt,name=exact_lease_ms,json=exactLeaseMs,proto3" json:"exact_lease_ms,omitempty"`
+	// One for each of the first reads, in order. The others did not fit, or the node grants nothing now.
+	Copies        []*Copy `protobuf:"bytes,5,rep,name=copies,proto3" json:"copies,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HoldResponse) Reset() {
+	*x = HoldResponse{}
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HoldResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HoldResponse) ProtoMessage() {}
+
+func (x *HoldResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HoldResponse.ProtoReflect.Descriptor instead.
+func (*HoldResponse) Descriptor() ([]byte, []int) {
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *HoldResponse) GetRequestId() uint64 {
+	if x != nil {
+		return x.RequestId
+	}
+	return 0
+}
+
+func (x *HoldResponse) GetRecall() *Recall {
+	if x != nil {
+		return x.Recall
+	}
+	return nil
+}
+
+func (x *HoldResponse) GetLeaseMs() uint32 {
+	if x != nil {
+		return x.LeaseMs
+	}
+	return 0
+}
+
+func (x *HoldResponse) GetExactLeaseMs() uint32 {
+	if x != nil {
+		return x.ExactLeaseMs
+	}
+	return 0
+}
+
+func (x *HoldResponse) GetCopies() []*Copy {
+	if x != nil {
+		return x.Copies
+	}
+	return nil
+}
+
+// Takes copies back, because their entries have changed or gone. Expiry is not reported.
+type Recall struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Counts up from 1.
+	Number uint64 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	// The keys, each with all copies of reads of it.
+	Keys []string `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
+	// True: all copies of this stream.
+	All bool `protobuf:"varint,3,opt,name=all,proto3" json:"all,omitempty"`
+	// True: the stream's leases have ended, whatever the caller's clocks say. Later recalls come with the next leases.
+	EndsLeases    bool `protobuf:"varint,4,opt,name=ends_leases,json=endsLeases,proto3" json:"ends_leases,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Recall) Reset() {
+	*x = Recall{}
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Recall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Recall) ProtoMessage() {}
+
+func (x *Recall) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Recall.ProtoReflect.Descriptor instead.
+func (*Recall) Descriptor() ([]byte, []int) {
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *Recall) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *Recall) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *Recall) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
+func (x *Recall) GetEndsLeases() bool {
+	if x != nil {
+		return x.EndsLeases
+	}
+	return false
+}
+
+// The result of a read, which the caller may keep until it is recalled.
+type Copy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A HIT, ABSENT or MISS, or the response of a collection. Absent if the node grants no copy, as of a stale value or
+	// a strict key, or for any error: read the key in the ordinary way.
+	Result *KeyResult `protobuf:"bytes,1,opt,name=result,proto3" json:"result,omitempty"`
+	// The copy ends so many milliseconds after the sending of the request; 0 for never. That is before the entry expires
+	// if it may be refreshed early.
+	KeepMs uint64 `protobuf:"varint,2,opt,name=keep_ms,json=keepMs,proto3" json:"keep_ms,omitempty"`
+	// True: the key's namespace has near_cache = true, and only exact_lease_ms lets the copy be served.
+	Exact         bool `protobuf:"varint,3,opt,name=exact,proto3" json:"exact,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Copy) Reset() {
+	*x = Copy{}
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Copy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Copy) ProtoMessage() {}
+
+func (x *Copy) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Copy.ProtoReflect.Descriptor instead.
+func (*Copy) Descriptor() ([]byte, []int) {
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *Copy) GetResult() *KeyResult {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
+func (x *Copy) GetKeepMs() uint64 {
+	if x != nil {
+		return x.KeepMs
+	}
+	return 0
+}
+
+func (x *Copy) GetExact() bool {
+	if x != nil {
+		return x.Exact
+	}
+	return false
+}
+
+// For a near cache that cannot reach the primaries, and so cannot use Hold. Makes the node track the stream's later
+// reads: GetColumns without values_only, and reads of collections with for_copy. It reports the next change of each
+// such key once, in Changes. That includes eviction and invalidations by tag or prefix, but not expiry.
 //
 // Each TrackRequest is answered with Changes, which has all that the node has noted so far, and then a TrackResponse.
 // Only the fields of the first count. It is refused with RESOURCE_EXHAUSTED beyond about 30,000 streams.
@@ -4059,8 +4438,7 @@ type TrackRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only keys with these prefixes are tracked, as in WatchRequest.
 	Prefixes []string `protobuf:"bytes,1,rep,name=prefixes,proto3" json:"prefixes,omitempty"`
-	// True: the caller reads keys from their primaries, so the node need not follow the other nodes' changes. A key
-	// with another primary is reported as changed at once.
+	// Ignored.
 	ThisNodeOnly  bool `protobuf:"varint,2,opt,name=this_node_only,json=thisNodeOnly,proto3" json:"this_node_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4068,7 +4446,7 @@ type TrackRequest struct {
 
 func (x *TrackRequest) Reset() {
 	*x = TrackRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[38]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4080,7 +4458,7 @@ func (x *TrackRequest) String() string {
 func (*TrackRequest) ProtoMessage() {}
 
 func (x *TrackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[38]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4093,7 +4471,7 @@ func (x *TrackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackRequest.ProtoReflect.Descriptor instead.
 func (*TrackRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{38}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *TrackRequest) GetPrefixes() []string {
@@ -4121,7 +4499,7 @@ type TrackResponse struct {
 
 func (x *TrackResponse) Reset() {
 	*x = TrackResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[39]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4133,7 +4511,7 @@ func (x *TrackResponse) String() string {
 func (*TrackResponse) ProtoMessage() {}
 
 func (x *TrackResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[39]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4146,7 +4524,7 @@ func (x *TrackResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackResponse.ProtoReflect.Descriptor instead.
 func (*TrackResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{39}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *TrackResponse) GetStrictNamespaces() map[string]bool {
@@ -4174,7 +4552,7 @@ type Changes struct {
 
 func (x *Changes) Reset() {
 	*x = Changes{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[40]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4186,7 +4564,7 @@ func (x *Changes) String() string {
 func (*Changes) ProtoMessage() {}
 
 func (x *Changes) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[40]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4199,7 +4577,7 @@ func (x *Changes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changes.ProtoReflect.Descriptor instead.
 func (*Changes) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{40}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Changes) GetKeys() []string {
@@ -4250,7 +4628,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[41]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4262,7 +4640,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[41]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4275,7 +4653,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{41}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *WatchRequest) GetPrefixes() []string {
@@ -4343,7 +4721,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[42]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4355,7 +4733,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[42]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4368,7 +4746,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{42}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *WatchResponse) GetNode() string {
@@ -4514,7 +4892,7 @@ type EntryInfo struct {
 
 func (x *EntryInfo) Reset() {
 	*x = EntryInfo{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[43]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4526,7 +4904,7 @@ func (x *EntryInfo) String() string {
 func (*EntryInfo) ProtoMessage() {}
 
 func (x *EntryInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[43]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4539,7 +4917,7 @@ func (x *EntryInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
 func (*EntryInfo) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{43}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *EntryInfo) GetKey() string {
@@ -4682,7 +5060,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[44]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4694,7 +5072,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[44]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4707,7 +5085,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{44}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ScanResponse) GetEntries() []*EntryInfo {
@@ -4755,7 +5133,7 @@ type Piece struct {
 
 func (x *Piece) Reset() {
 	*x = Piece{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[45]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4767,7 +5145,7 @@ func (x *Piece) String() string {
 func (*Piece) ProtoMessage() {}
 
 func (x *Piece) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[45]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4780,7 +5158,7 @@ func (x *Piece) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Piece.ProtoReflect.Descriptor instead.
 func (*Piece) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{45}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Piece) GetFirstElement() uint64 {
@@ -4827,7 +5205,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[46]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4839,7 +5217,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[46]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4852,7 +5230,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{46}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ExportRequest) GetPrefix() string {
@@ -4923,7 +5301,7 @@ type ExportColumn struct {
 
 func (x *ExportColumn) Reset() {
 	*x = ExportColumn{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[47]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4935,7 +5313,7 @@ func (x *ExportColumn) String() string {
 func (*ExportColumn) ProtoMessage() {}
 
 func (x *ExportColumn) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[47]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4948,7 +5326,7 @@ func (x *ExportColumn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
 func (*ExportColumn) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{47}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ExportColumn) GetName() string {
@@ -5000,7 +5378,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[48]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5012,7 +5390,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[48]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5025,7 +5403,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{48}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ExportResponse) GetRows() uint32 {
@@ -5083,7 +5461,7 @@ type RevokeRequest struct {
 
 func (x *RevokeRequest) Reset() {
 	*x = RevokeRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[49]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5095,7 +5473,7 @@ func (x *RevokeRequest) String() string {
 func (*RevokeRequest) ProtoMessage() {}
 
 func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[49]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5108,7 +5486,7 @@ func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{49}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RevokeRequest) GetKey() string {
@@ -5134,7 +5512,7 @@ type RevokeResponse struct {
 
 func (x *RevokeResponse) Reset() {
 	*x = RevokeResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[50]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5146,7 +5524,7 @@ func (x *RevokeResponse) String() string {
 func (*RevokeResponse) ProtoMessage() {}
 
 func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[50]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5159,7 +5537,7 @@ func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeResponse.ProtoReflect.Descriptor instead.
 func (*RevokeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{50}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{55}
 }
 
 // Allows a near cache to keep a read's response until Changes reports the key. It does not cover
@@ -5176,7 +5554,7 @@ type CopyTerms struct {
 
 func (x *CopyTerms) Reset() {
 	*x = CopyTerms{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[51]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5188,7 +5566,7 @@ func (x *CopyTerms) String() string {
 func (*CopyTerms) ProtoMessage() {}
 
 func (x *CopyTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[51]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5201,7 +5579,7 @@ func (x *CopyTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyTerms.ProtoReflect.Descriptor instead.
 func (*CopyTerms) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{51}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *CopyTerms) GetTtlMs() uint64 {
@@ -5243,7 +5621,7 @@ type SortedSetRangeRequest struct {
 
 func (x *SortedSetRangeRequest) Reset() {
 	*x = SortedSetRangeRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[52]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5255,7 +5633,7 @@ func (x *SortedSetRangeRequest) String() string {
 func (*SortedSetRangeRequest) ProtoMessage() {}
 
 func (x *SortedSetRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[52]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5268,7 +5646,7 @@ func (x *SortedSetRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SortedSetRangeRequest.ProtoReflect.Descriptor instead.
 func (*SortedSetRangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{52}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SortedSetRangeRequest) GetKey() string {
@@ -5410,7 +5788,7 @@ type SortedSetRangeResponse struct {
 
 func (x *SortedSetRangeResponse) Reset() {
 	*x = SortedSetRangeResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[53]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5422,7 +5800,7 @@ func (x *SortedSetRangeResponse) String() string {
 func (*SortedSetRangeResponse) ProtoMessage() {}
 
 func (x *SortedSetRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[53]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5435,7 +5813,7 @@ func (x *SortedSetRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SortedSetRangeResponse.ProtoReflect.Descriptor instead.
 func (*SortedSetRangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{53}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SortedSetRangeResponse) GetMembers() []string {
@@ -5522,7 +5900,7 @@ type SortedSetScoresRequest struct {
 
 func (x *SortedSetScoresRequest) Reset() {
 	*x = SortedSetScoresRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[54]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5534,7 +5912,7 @@ func (x *SortedSetScoresRequest) String() string {
 func (*SortedSetScoresRequest) ProtoMessage() {}
 
 func (x *SortedSetScoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[54]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5547,7 +5925,7 @@ func (x *SortedSetScoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SortedSetScoresRequest.ProtoReflect.Descriptor instead.
 func (*SortedSetScoresRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{54}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SortedSetScoresRequest) GetKey() string {
@@ -5592,7 +5970,7 @@ type SortedSetScoresResponse struct {
 
 func (x *SortedSetScoresResponse) Reset() {
 	*x = SortedSetScoresResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[55]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5604,7 +5982,7 @@ func (x *SortedSetScoresResponse) String() string {
 func (*SortedSetScoresResponse) ProtoMessage() {}
 
 func (x *SortedSetScoresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[55]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5617,7 +5995,7 @@ func (x *SortedSetScoresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SortedSetScoresResponse.ProtoReflect.Descriptor instead.
 func (*SortedSetScoresResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{55}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SortedSetScoresResponse) GetScores() []*v1.MemberScore {
@@ -5664,7 +6042,7 @@ type HashGetRequest struct {
 
 func (x *HashGetRequest) Reset() {
 	*x = HashGetRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[56]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5676,7 +6054,7 @@ func (x *HashGetRequest) String() string {
 func (*HashGetRequest) ProtoMessage() {}
 
 func (x *HashGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[56]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5689,7 +6067,7 @@ func (x *HashGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashGetRequest.ProtoReflect.Descriptor instead.
 func (*HashGetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{56}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *HashGetRequest) GetKey() string {
@@ -5749,7 +6127,7 @@ type HashGetResponse struct {
 
 func (x *HashGetResponse) Reset() {
 	*x = HashGetResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[57]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5761,7 +6139,7 @@ func (x *HashGetResponse) String() string {
 func (*HashGetResponse) ProtoMessage() {}
 
 func (x *HashGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[57]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5774,7 +6152,7 @@ func (x *HashGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashGetResponse.ProtoReflect.Descriptor instead.
 func (*HashGetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{57}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *HashGetResponse) GetFields() []*v1.HashField {
@@ -5836,7 +6214,7 @@ type ListPopRequest struct {
 
 func (x *ListPopRequest) Reset() {
 	*x = ListPopRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[58]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5848,7 +6226,7 @@ func (x *ListPopRequest) String() string {
 func (*ListPopRequest) ProtoMessage() {}
 
 func (x *ListPopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[58]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5861,7 +6239,7 @@ func (x *ListPopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPopRequest.ProtoReflect.Descriptor instead.
 func (*ListPopRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{58}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ListPopRequest) GetKey() string {
@@ -5943,7 +6321,7 @@ type ListPopResponse struct {
 
 func (x *ListPopResponse) Reset() {
 	*x = ListPopResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[59]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5955,7 +6333,7 @@ func (x *ListPopResponse) String() string {
 func (*ListPopResponse) ProtoMessage() {}
 
 func (x *ListPopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[59]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5968,7 +6346,7 @@ func (x *ListPopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPopResponse.ProtoReflect.Descriptor instead.
 func (*ListPopResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{59}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ListPopResponse) GetState() *v1.CollectionState {
@@ -6029,7 +6407,7 @@ type ListRangeRequest struct {
 
 func (x *ListRangeRequest) Reset() {
 	*x = ListRangeRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[60]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6041,7 +6419,7 @@ func (x *ListRangeRequest) String() string {
 func (*ListRangeRequest) ProtoMessage() {}
 
 func (x *ListRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[60]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6054,7 +6432,7 @@ func (x *ListRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangeRequest.ProtoReflect.Descriptor instead.
 func (*ListRangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{60}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ListRangeRequest) GetKey() string {
@@ -6114,7 +6492,7 @@ type ListRangeResponse struct {
 
 func (x *ListRangeResponse) Reset() {
 	*x = ListRangeResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[61]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6126,7 +6504,7 @@ func (x *ListRangeResponse) String() string {
 func (*ListRangeResponse) ProtoMessage() {}
 
 func (x *ListRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[61]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6139,7 +6517,7 @@ func (x *ListRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangeResponse.ProtoReflect.Descriptor instead.
 func (*ListRangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{61}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ListRangeResponse) GetElements() [][]byte {
@@ -6191,7 +6569,7 @@ type SetContainsRequest struct {
 
 func (x *SetContainsRequest) Reset() {
 	*x = SetContainsRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[62]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6203,7 +6581,7 @@ func (x *SetContainsRequest) String() string {
 func (*SetContainsRequest) ProtoMessage() {}
 
 func (x *SetContainsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[62]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6216,7 +6594,7 @@ func (x *SetContainsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetContainsRequest.ProtoReflect.Descriptor instead.
 func (*SetContainsRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{62}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *SetContainsRequest) GetKey() string {
@@ -6261,7 +6639,7 @@ type SetContainsResponse struct {
 
 func (x *SetContainsResponse) Reset() {
 	*x = SetContainsResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[63]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6273,7 +6651,7 @@ func (x *SetContainsResponse) String() string {
 func (*SetContainsResponse) ProtoMessage() {}
 
 func (x *SetContainsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[63]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6286,7 +6664,7 @@ func (x *SetContainsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetContainsResponse.ProtoReflect.Descriptor instead.
 func (*SetContainsResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{63}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *SetContainsResponse) GetFound() []bool {
@@ -6333,7 +6711,7 @@ type SetMembersRequest struct {
 
 func (x *SetMembersRequest) Reset() {
 	*x = SetMembersRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[64]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6345,7 +6723,7 @@ func (x *SetMembersRequest) String() string {
 func (*SetMembersRequest) ProtoMessage() {}
 
 func (x *SetMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[64]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6358,7 +6736,7 @@ func (x *SetMembersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetMembersRequest.ProtoReflect.Descriptor instead.
 func (*SetMembersRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{64}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *SetMembersRequest) GetKey() string {
@@ -6418,7 +6796,7 @@ type SetMembersResponse struct {
 
 func (x *SetMembersResponse) Reset() {
 	*x = SetMembersResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[65]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6430,7 +6808,7 @@ func (x *SetMembersResponse) String() string {
 func (*SetMembersResponse) ProtoMessage() {}
 
 func (x *SetMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[65]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6443,7 +6821,7 @@ func (x *SetMembersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetMembersResponse.ProtoReflect.Descriptor instead.
 func (*SetMembersResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{65}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *SetMembersResponse) GetMembers() []string {
@@ -6512,7 +6890,7 @@ type CollectionOperation struct {
 
 func (x *CollectionOperation) Reset() {
 	*x = CollectionOperation{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[66]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6524,7 +6902,7 @@ func (x *CollectionOperation) String() string {
 func (*CollectionOperation) ProtoMessage() {}
 
 func (x *CollectionOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[66]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6537,7 +6915,7 @@ func (x *CollectionOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CollectionOperation.ProtoReflect.Descriptor instead.
 func (*CollectionOperation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{66}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *CollectionOperation) GetOperation() isCollectionOperation_Operation {
@@ -6857,7 +7235,7 @@ type CollectionResult struct {
 
 func (x *CollectionResult) Reset() {
 	*x = CollectionResult{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[67]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6869,7 +7247,7 @@ func (x *CollectionResult) String() string {
 func (*CollectionResult) ProtoMessage() {}
 
 func (x *CollectionResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[67]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6882,7 +7260,7 @@ func (x *CollectionResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CollectionResult.ProtoReflect.Descriptor instead.
 func (*CollectionResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{67}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *CollectionResult) GetResult() isCollectionResult_Result {
@@ -7510,7 +7888,36 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	" \x01(\v2\x12.google.rpc.StatusR\arefused\x129\n" +
 	"\achanges\x18\v \x01(\v2\x1f.cacheservice.driver.v1.ChangesR\achanges\x12\x19\n" +
 	"\bclock_ms\x18\f \x01(\x04R\aclockMsB\a\n" +
-	"\x05batch\"P\n" +
+	"\x05batch\"\xed\x01\n" +
+	"\vHoldRequest\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x01 \x01(\x04R\trequestId\x12:\n" +
+	"\x05reads\x18\x02 \x03(\v2$.cacheservice.driver.v1.KeyOperationR\x05reads\x12\x1c\n" +
+	"\tconfirmed\x18\x03 \x01(\x04R\tconfirmed\x123\n" +
+	"\x04uses\x18\x04 \x03(\v2\x1f.cacheservice.driver.v1.CopyUseR\x04uses\x12\x18\n" +
+	"\arelease\x18\x05 \x01(\bR\arelease\x12\x16\n" +
+	"\x06holder\x18\x06 \x01(\tR\x06holder\"K\n" +
+	"\aCopyUse\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05reads\x18\x02 \x01(\rR\x05reads\x12\x18\n" +
+	"\amissing\x18\x03 \x01(\bR\amissing\"\xdc\x01\n" +
+	"\fHoldResponse\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x01 \x01(\x04R\trequestId\x126\n" +
+	"\x06recall\x18\x02 \x01(\v2\x1e.cacheservice.driver.v1.RecallR\x06recall\x12\x19\n" +
+	"\blease_ms\x18\x03 \x01(\rR\aleaseMs\x12$\n" +
+	"\x0eexact_lease_ms\x18\x04 \x01(\rR\fexactLeaseMs\x124\n" +
+	"\x06copies\x18\x05 \x03(\v2\x1c.cacheservice.driver.v1.CopyR\x06copies\"g\n" +
+	"\x06Recall\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x12\n" +
+	"\x04keys\x18\x02 \x03(\tR\x04keys\x12\x10\n" +
+	"\x03all\x18\x03 \x01(\bR\x03all\x12\x1f\n" +
+	"\vends_leases\x18\x04 \x01(\bR\n" +
+	"endsLeases\"p\n" +
+	"\x04Copy\x129\n" +
+	"\x06result\x18\x01 \x01(\v2!.cacheservice.driver.v1.KeyResultR\x06result\x12\x17\n" +
+	"\akeep_ms\x18\x02 \x01(\x04R\x06keepMs\x12\x14\n" +
+	"\x05exact\x18\x03 \x01(\bR\x05exact\"P\n" +
 	"\fTrackRequest\x12\x1a\n" +
 	"\bprefixes\x18\x01 \x03(\tR\bprefixes\x12$\n" +
 	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\xbe\x01\n" +
@@ -7813,9 +8220,10 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x12\x1c\n" +
 	"\x18FLAT_KIND_COLLECTION_RPC\x10\v\x12\x16\n" +
 	"\x12FLAT_KIND_HASH_GET\x10\f\x12\x16\n" +
-	"\x12FLAT_KIND_HASH_SET\x10\r2\xcb\b\n" +
+	"\x12FLAT_KIND_HASH_SET\x10\r2\xa2\t\n" +
 	"\rDriverService\x12a\n" +
-	"\bExchange\x12'.cacheservice.driver.v1.ExchangeRequest\x1a(.cacheservice.driver.v1.ExchangeResponse(\x010\x01\x12f\n" +
+	"\bExchange\x12'.cacheservice.driver.v1.ExchangeRequest\x1a(.cacheservice.driver.v1.ExchangeResponse(\x010\x01\x12U\n" +
+	"\x04Hold\x12#.cacheservice.driver.v1.HoldRequest\x1a$.cacheservice.driver.v1.HoldResponse(\x010\x01\x12f\n" +
 	"\vRenewLeases\x12*.cacheservice.driver.v1.RenewLeasesRequest\x1a+.cacheservice.driver.v1.RenewLeasesResponse\x12W\n" +
 	"\x06Revoke\x12%.cacheservice.driver.v1.RevokeRequest\x1a&.cacheservice.driver.v1.RevokeResponse\x12W\n" +
 	"\x06Export\x12%.cacheservice.driver.v1.ExportRequest\x1a&.cacheservice.driver.v1.ExportResponse\x12N\n" +
@@ -7851,7 +8259,7 @@ func file_cacheservice_driver_v1_driver_proto_rawDescGZIP() []byte {
 }
 
 var file_cacheservice_driver_v1_driver_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cacheservice_driver_v1_driver_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
+var file_cacheservice_driver_v1_driver_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_cacheservice_driver_v1_driver_proto_goTypes = []any{
 	(AwaitedLoad)(0),                      // 0: cacheservice.driver.v1.AwaitedLoad
 	(NotStoredReason)(0),                  // 1: cacheservice.driver.v1.NotStoredReason
@@ -7895,126 +8303,131 @@ var file_cacheservice_driver_v1_driver_proto_goTypes = []any{
 	(*KeyResults)(nil),                    // 39: cacheservice.driver.v1.KeyResults
 	(*ExchangeError)(nil),                 // 40: cacheservice.driver.v1.ExchangeError
 	(*ExchangeResponse)(nil),              // 41: cacheservice.driver.v1.ExchangeResponse
-	(*TrackRequest)(nil),                  // 42: cacheservice.driver.v1.TrackRequest
-	(*TrackResponse)(nil),                 // 43: cacheservice.driver.v1.TrackResponse
-	(*Changes)(nil),                       // 44: cacheservice.driver.v1.Changes
-	(*WatchRequest)(nil),                  // 45: cacheservice.driver.v1.WatchRequest
-	(*WatchResponse)(nil),                 // 46: cacheservice.driver.v1.WatchResponse
-	(*EntryInfo)(nil),                     // 47: cacheservice.driver.v1.EntryInfo
-	(*ScanResponse)(nil),                  // 48: cacheservice.driver.v1.ScanResponse
-	(*Piece)(nil),                         // 49: cacheservice.driver.v1.Piece
-	(*ExportRequest)(nil),                 // 50: cacheservice.driver.v1.ExportRequest
-	(*ExportColumn)(nil),                  // 51: cacheservice.driver.v1.ExportColumn
-	(*ExportResponse)(nil),                // 52: cacheservice.driver.v1.ExportResponse
-	(*RevokeRequest)(nil),                 // 53: cacheservice.driver.v1.RevokeRequest
-	(*RevokeResponse)(nil),                // 54: cacheservice.driver.v1.RevokeResponse
-	(*CopyTerms)(nil),                     // 55: cacheservice.driver.v1.CopyTerms
-	(*SortedSetRangeRequest)(nil),         // 56: cacheservice.driver.v1.SortedSetRangeRequest
-	(*SortedSetRangeResponse)(nil),        // 57: cacheservice.driver.v1.SortedSetRangeResponse
-	(*SortedSetScoresRequest)(nil),        // 58: cacheservice.driver.v1.SortedSetScoresRequest
-	(*SortedSetScoresResponse)(nil),       // 59: cacheservice.driver.v1.SortedSetScoresResponse
-	(*HashGetRequest)(nil),                // 60: cacheservice.driver.v1.HashGetRequest
-	(*HashGetResponse)(nil),               // 61: cacheservice.driver.v1.HashGetResponse
-	(*ListPopRequest)(nil),                // 62: cacheservice.driver.v1.ListPopRequest
-	(*ListPopResponse)(nil),               // 63: cacheservice.driver.v1.ListPopResponse
-	(*ListRangeRequest)(nil),              // 64: cacheservice.driver.v1.ListRangeRequest
-	(*ListRangeResponse)(nil),             // 65: cacheservice.driver.v1.ListRangeResponse
-	(*SetContainsRequest)(nil),            // 66: cacheservice.driver.v1.SetContainsRequest
-	(*SetContainsResponse)(nil),           // 67: cacheservice.driver.v1.SetContainsResponse
-	(*SetMembersRequest)(nil),             // 68: cacheservice.driver.v1.SetMembersRequest
-	(*SetMembersResponse)(nil),            // 69: cacheservice.driver.v1.SetMembersResponse
-	(*CollectionOperation)(nil),           // 70: cacheservice.driver.v1.CollectionOperation
-	(*CollectionResult)(nil),              // 71: cacheservice.driver.v1.CollectionResult
-	nil,                                   // 72: cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
-	nil,                                   // 73: cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
-	(v1.ErrorKind)(0),                     // 74: cacheservice.v1.ErrorKind
-	(v1.ReadPreference)(0),                // 75: cacheservice.v1.ReadPreference
-	(v1.GetOutcome)(0),                    // 76: cacheservice.v1.GetOutcome
-	(*v1.Attempt)(nil),                    // 77: cacheservice.v1.Attempt
-	(v1.LockKind)(0),                      // 78: cacheservice.v1.LockKind
-	(v1.SetOutcome)(0),                    // 79: cacheservice.v1.SetOutcome
-	(v1.ReleaseLeaseOutcome)(0),           // 80: cacheservice.v1.ReleaseLeaseOutcome
-	(*status.Status)(nil),                 // 81: google.rpc.Status
-	(*v1.TouchRequest)(nil),               // 82: cacheservice.v1.TouchRequest
-	(*v1.IncrementRequest)(nil),           // 83: cacheservice.v1.IncrementRequest
-	(*v1.RateLimitRequest)(nil),           // 84: cacheservice.v1.RateLimitRequest
-	(v1.DeleteOutcome)(0),                 // 85: cacheservice.v1.DeleteOutcome
-	(*v1.DeleteResponse)(nil),             // 86: cacheservice.v1.DeleteResponse
-	(*v1.TouchResponse)(nil),              // 87: cacheservice.v1.TouchResponse
-	(*v1.IncrementResponse)(nil),          // 88: cacheservice.v1.IncrementResponse
-	(*v1.RateLimitResponse)(nil),          // 89: cacheservice.v1.RateLimitResponse
-	(*v1.Invalidation)(nil),               // 90: cacheservice.v1.Invalidation
-	(*v1.Heartbeat)(nil),                  // 91: cacheservice.v1.Heartbeat
-	(*v1.Gap)(nil),                        // 92: cacheservice.v1.Gap
-	(*v1.RankRange)(nil),                  // 93: cacheservice.v1.RankRange
-	(*v1.ScoreRange)(nil),                 // 94: cacheservice.v1.ScoreRange
-	(*v1.MemberError)(nil),                // 95: cacheservice.v1.MemberError
-	(*v1.MemberScore)(nil),                // 96: cacheservice.v1.MemberScore
-	(*v1.HashField)(nil),                  // 97: cacheservice.v1.HashField
-	(*v1.CollectionOptions)(nil),          // 98: cacheservice.v1.CollectionOptions
-	(*v1.CollectionState)(nil),            // 99: cacheservice.v1.CollectionState
-	(*v1.SortedSetAddRequest)(nil),        // 100: cacheservice.v1.SortedSetAddRequest
-	(*v1.SortedSetIncrementRequest)(nil),  // 101: cacheservice.v1.SortedSetIncrementRequest
-	(*v1.SortedSetRemoveRequest)(nil),     // 102: cacheservice.v1.SortedSetRemoveRequest
-	(*v1.HashSetRequest)(nil),             // 103: cacheservice.v1.HashSetRequest
-	(*v1.HashRemoveRequest)(nil),          // 104: cacheservice.v1.HashRemoveRequest
-	(*v1.HashIncrementRequest)(nil),       // 105: cacheservice.v1.HashIncrementRequest
-	(*v1.ListPushRequest)(nil),            // 106: cacheservice.v1.ListPushRequest
-	(*v1.SetAddRequest)(nil),              // 107: cacheservice.v1.SetAddRequest
-	(*v1.SetRemoveRequest)(nil),           // 108: cacheservice.v1.SetRemoveRequest
-	(*v1.SetCombineRequest)(nil),          // 109: cacheservice.v1.SetCombineRequest
-	(*v1.SortedSetAddResponse)(nil),       // 110: cacheservice.v1.SortedSetAddResponse
-	(*v1.SortedSetIncrementResponse)(nil), // 111: cacheservice.v1.SortedSetIncrementResponse
-	(*v1.SortedSetRemoveResponse)(nil),    // 112: cacheservice.v1.SortedSetRemoveResponse
-	(*v1.HashSetResponse)(nil),            // 113: cacheservice.v1.HashSetResponse
-	(*v1.HashRemoveResponse)(nil),         // 114: cacheservice.v1.HashRemoveResponse
-	(*v1.HashIncrementResponse)(nil),      // 115: cacheservice.v1.HashIncrementResponse
-	(*v1.ListPushResponse)(nil),           // 116: cacheservice.v1.ListPushResponse
-	(*v1.SetAddResponse)(nil),             // 117: cacheservice.v1.SetAddResponse
-	(*v1.SetRemoveResponse)(nil),          // 118: cacheservice.v1.SetRemoveResponse
-	(*v1.SetCombineResponse)(nil),         // 119: cacheservice.v1.SetCombineResponse
-	(*v1.ScanRequest)(nil),                // 120: cacheservice.v1.ScanRequest
+	(*HoldRequest)(nil),                   // 42: cacheservice.driver.v1.HoldRequest
+	(*CopyUse)(nil),                       // 43: cacheservice.driver.v1.CopyUse
+	(*HoldResponse)(nil),                  // 44: cacheservice.driver.v1.HoldResponse
+	(*Recall)(nil),                        // 45: cacheservice.driver.v1.Recall
+	(*Copy)(nil),                          // 46: cacheservice.driver.v1.Copy
+	(*TrackRequest)(nil),                  // 47: cacheservice.driver.v1.TrackRequest
+	(*TrackResponse)(nil),                 // 48: cacheservice.driver.v1.TrackResponse
+	(*Changes)(nil),                       // 49: cacheservice.driver.v1.Changes
+	(*WatchRequest)(nil),                  // 50: cacheservice.driver.v1.WatchRequest
+	(*WatchResponse)(nil),                 // 51: cacheservice.driver.v1.WatchResponse
+	(*EntryInfo)(nil),                     // 52: cacheservice.driver.v1.EntryInfo
+	(*ScanResponse)(nil),                  // 53: cacheservice.driver.v1.ScanResponse
+	(*Piece)(nil),                         // 54: cacheservice.driver.v1.Piece
+	(*ExportRequest)(nil),                 // 55: cacheservice.driver.v1.ExportRequest
+	(*ExportColumn)(nil),                  // 56: cacheservice.driver.v1.ExportColumn
+	(*ExportResponse)(nil),                // 57: cacheservice.driver.v1.ExportResponse
+	(*RevokeRequest)(nil),                 // 58: cacheservice.driver.v1.RevokeRequest
+	(*RevokeResponse)(nil),                // 59: cacheservice.driver.v1.RevokeResponse
+	(*CopyTerms)(nil),                     // 60: cacheservice.driver.v1.CopyTerms
+	(*SortedSetRangeRequest)(nil),         // 61: cacheservice.driver.v1.SortedSetRangeRequest
+	(*SortedSetRangeResponse)(nil),        // 62: cacheservice.driver.v1.SortedSetRangeResponse
+	(*SortedSetScoresRequest)(nil),        // 63: cacheservice.driver.v1.SortedSetScoresRequest
+	(*SortedSetScoresResponse)(nil),       // 64: cacheservice.driver.v1.SortedSetScoresResponse
+	(*HashGetRequest)(nil),                // 65: cacheservice.driver.v1.HashGetRequest
+	(*HashGetResponse)(nil),               // 66: cacheservice.driver.v1.HashGetResponse
+	(*ListPopRequest)(nil),                // 67: cacheservice.driver.v1.ListPopRequest
+	(*ListPopResponse)(nil),               // 68: cacheservice.driver.v1.ListPopResponse
+	(*ListRangeRequest)(nil),              // 69: cacheservice.driver.v1.ListRangeRequest
+	(*ListRangeResponse)(nil),             // 70: cacheservice.driver.v1.ListRangeResponse
+	(*SetContainsRequest)(nil),            // 71: cacheservice.driver.v1.SetContainsRequest
+	(*SetContainsResponse)(nil),           // 72: cacheservice.driver.v1.SetContainsResponse
+	(*SetMembersRequest)(nil),             // 73: cacheservice.driver.v1.SetMembersRequest
+	(*SetMembersResponse)(nil),            // 74: cacheservice.driver.v1.SetMembersResponse
+	(*CollectionOperation)(nil),           // 75: cacheservice.driver.v1.CollectionOperation
+	(*CollectionResult)(nil),              // 76: cacheservice.driver.v1.CollectionResult
+	nil,                                   // 77: cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
+	nil,                                   // 78: cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
+	(v1.ErrorKind)(0),                     // 79: cacheservice.v1.ErrorKind
+	(v1.ReadPreference)(0),                // 80: cacheservice.v1.ReadPreference
+	(v1.GetOutcome)(0),                    // 81: cacheservice.v1.GetOutcome
+	(*v1.Attempt)(nil),                    // 82: cacheservice.v1.Attempt
+	(v1.LockKind)(0),                      // 83: cacheservice.v1.LockKind
+	(v1.SetOutcome)(0),                    // 84: cacheservice.v1.SetOutcome
+	(v1.ReleaseLeaseOutcome)(0),           // 85: cacheservice.v1.ReleaseLeaseOutcome
+	(*status.Status)(nil),                 // 86: google.rpc.Status
+	(*v1.TouchRequest)(nil),               // 87: cacheservice.v1.TouchRequest
+	(*v1.IncrementRequest)(nil),           // 88: cacheservice.v1.IncrementRequest
+	(*v1.RateLimitRequest)(nil),           // 89: cacheservice.v1.RateLimitRequest
+	(v1.DeleteOutcome)(0),                 // 90: cacheservice.v1.DeleteOutcome
+	(*v1.DeleteResponse)(nil),             // 91: cacheservice.v1.DeleteResponse
+	(*v1.TouchResponse)(nil),              // 92: cacheservice.v1.TouchResponse
+	(*v1.IncrementResponse)(nil),          // 93: cacheservice.v1.IncrementResponse
+	(*v1.RateLimitResponse)(nil),          // 94: cacheservice.v1.RateLimitResponse
+	(*v1.Invalidation)(nil),               // 95: cacheservice.v1.Invalidation
+	(*v1.Heartbeat)(nil),                  // 96: cacheservice.v1.Heartbeat
+	(*v1.Gap)(nil),                        // 97: cacheservice.v1.Gap
+	(*v1.RankRange)(nil),                  // 98: cacheservice.v1.RankRange
+	(*v1.ScoreRange)(nil),                 // 99: cacheservice.v1.ScoreRange
+	(*v1.MemberError)(nil),                // 100: cacheservice.v1.MemberError
+	(*v1.MemberScore)(nil),                // 101: cacheservice.v1.MemberScore
+	(*v1.HashField)(nil),                  // 102: cacheservice.v1.HashField
+	(*v1.CollectionOptions)(nil),          // 103: cacheservice.v1.CollectionOptions
+	(*v1.CollectionState)(nil),            // 104: cacheservice.v1.CollectionState
+	(*v1.SortedSetAddRequest)(nil),        // 105: cacheservice.v1.SortedSetAddRequest
+	(*v1.SortedSetIncrementRequest)(nil),  // 106: cacheservice.v1.SortedSetIncrementRequest
+	(*v1.SortedSetRemoveRequest)(nil),     // 107: cacheservice.v1.SortedSetRemoveRequest
+	(*v1.HashSetRequest)(nil),             // 108: cacheservice.v1.HashSetRequest
+	(*v1.HashRemoveRequest)(nil),          // 109: cacheservice.v1.HashRemoveRequest
+	(*v1.HashIncrementRequest)(nil),       // 110: cacheservice.v1.HashIncrementRequest
+	(*v1.ListPushRequest)(nil),            // 111: cacheservice.v1.ListPushRequest
+	(*v1.SetAddRequest)(nil),              // 112: cacheservice.v1.SetAddRequest
+	(*v1.SetRemoveRequest)(nil),           // 113: cacheservice.v1.SetRemoveRequest
+	(*v1.SetCombineRequest)(nil),          // 114: cacheservice.v1.SetCombineRequest
+	(*v1.SortedSetAddResponse)(nil),       // 115: cacheservice.v1.SortedSetAddResponse
+	(*v1.SortedSetIncrementResponse)(nil), // 116: cacheservice.v1.SortedSetIncrementResponse
+	(*v1.SortedSetRemoveResponse)(nil),    // 117: cacheservice.v1.SortedSetRemoveResponse
+	(*v1.HashSetResponse)(nil),            // 118: cacheservice.v1.HashSetResponse
+	(*v1.HashRemoveResponse)(nil),         // 119: cacheservice.v1.HashRemoveResponse
+	(*v1.HashIncrementResponse)(nil),      // 120: cacheservice.v1.HashIncrementResponse
+	(*v1.ListPushResponse)(nil),           // 121: cacheservice.v1.ListPushResponse
+	(*v1.SetAddResponse)(nil),             // 122: cacheservice.v1.SetAddResponse
+	(*v1.SetRemoveResponse)(nil),          // 123: cacheservice.v1.SetRemoveResponse
+	(*v1.SetCombineResponse)(nil),         // 124: cacheservice.v1.SetCombineResponse
+	(*v1.ScanRequest)(nil),                // 125: cacheservice.v1.ScanRequest
 }
 var file_cacheservice_driver_v1_driver_proto_depIdxs = []int32{
-	74,  // 0: cacheservice.driver.v1.LoadFailure.error_kind:type_name -> cacheservice.v1.ErrorKind
-	75,  // 1: cacheservice.driver.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	79,  // 0: cacheservice.driver.v1.LoadFailure.error_kind:type_name -> cacheservice.v1.ErrorKind
+	80,  // 1: cacheservice.driver.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
 	4,   // 2: cacheservice.driver.v1.GetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	76,  // 3: cacheservice.driver.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
+	81,  // 3: cacheservice.driver.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
 	0,   // 4: cacheservice.driver.v1.GetResponse.awaited_load:type_name -> cacheservice.driver.v1.AwaitedLoad
 	5,   // 5: cacheservice.driver.v1.GetResponse.load_failure:type_name -> cacheservice.driver.v1.LoadFailure
-	77,  // 6: cacheservice.driver.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	78,  // 7: cacheservice.driver.v1.SetRequest.lock:type_name -> cacheservice.v1.LockKind
+	82,  // 6: cacheservice.driver.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	83,  // 7: cacheservice.driver.v1.SetRequest.lock:type_name -> cacheservice.v1.LockKind
 	9,   // 8: cacheservice.driver.v1.SetRequest.upload:type_name -> cacheservice.driver.v1.Upload
-	79,  // 9: cacheservice.driver.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	84,  // 9: cacheservice.driver.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
 	1,   // 10: cacheservice.driver.v1.SetResponse.reason:type_name -> cacheservice.driver.v1.NotStoredReason
-	74,  // 11: cacheservice.driver.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
+	79,  // 11: cacheservice.driver.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
 	12,  // 12: cacheservice.driver.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.driver.v1.Verification
-	80,  // 13: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	85,  // 13: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
 	7,   // 14: cacheservice.driver.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.driver.v1.GetResponse
 	14,  // 15: cacheservice.driver.v1.RenewLeasesRequest.leases:type_name -> cacheservice.driver.v1.HeldLease
-	77,  // 16: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	82,  // 16: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
 	2,   // 17: cacheservice.driver.v1.DeleteRequest.cause:type_name -> cacheservice.driver.v1.DeleteCause
-	75,  // 18: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	80,  // 18: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
 	4,   // 19: cacheservice.driver.v1.BatchGetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
 	7,   // 20: cacheservice.driver.v1.GetResult.response:type_name -> cacheservice.driver.v1.GetResponse
-	81,  // 21: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
+	86,  // 21: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
 	19,  // 22: cacheservice.driver.v1.BatchGetResponse.results:type_name -> cacheservice.driver.v1.GetResult
 	8,   // 23: cacheservice.driver.v1.BatchSetRequest.requests:type_name -> cacheservice.driver.v1.SetRequest
 	10,  // 24: cacheservice.driver.v1.SetResult.response:type_name -> cacheservice.driver.v1.SetResponse
-	81,  // 25: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
+	86,  // 25: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
 	22,  // 26: cacheservice.driver.v1.BatchSetResponse.results:type_name -> cacheservice.driver.v1.SetResult
-	75,  // 27: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
+	80,  // 27: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
 	4,   // 28: cacheservice.driver.v1.GetColumns.lease:type_name -> cacheservice.driver.v1.LeaseOptions
 	6,   // 29: cacheservice.driver.v1.KeyOperation.get:type_name -> cacheservice.driver.v1.GetRequest
 	8,   // 30: cacheservice.driver.v1.KeyOperation.set:type_name -> cacheservice.driver.v1.SetRequest
 	17,  // 31: cacheservice.driver.v1.KeyOperation.delete:type_name -> cacheservice.driver.v1.DeleteRequest
-	82,  // 32: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	83,  // 33: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	87,  // 32: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	88,  // 33: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
 	11,  // 34: cacheservice.driver.v1.KeyOperation.release:type_name -> cacheservice.driver.v1.ReleaseLeaseRequest
 	14,  // 35: cacheservice.driver.v1.KeyOperation.renew:type_name -> cacheservice.driver.v1.HeldLease
-	70,  // 36: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
-	84,  // 37: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	53,  // 38: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
+	75,  // 36: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
+	89,  // 37: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	58,  // 38: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
 	27,  // 39: cacheservice.driver.v1.KeyOperations.operations:type_name -> cacheservice.driver.v1.KeyOperation
 	3,   // 40: cacheservice.driver.v1.FlatRequest.kind:type_name -> cacheservice.driver.v1.FlatKind
 	24,  // 41: cacheservice.driver.v1.ExchangeRequest.get:type_name -> cacheservice.driver.v1.GetColumns
@@ -8022,134 +8435,141 @@ var file_cacheservice_driver_v1_driver_proto_depIdxs = []int32{
 	26,  // 43: cacheservice.driver.v1.ExchangeRequest.delete:type_name -> cacheservice.driver.v1.DeleteColumns
 	28,  // 44: cacheservice.driver.v1.ExchangeRequest.operations:type_name -> cacheservice.driver.v1.KeyOperations
 	29,  // 45: cacheservice.driver.v1.ExchangeRequest.flat:type_name -> cacheservice.driver.v1.FlatRequest
-	42,  // 46: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
+	47,  // 46: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
 	31,  // 47: cacheservice.driver.v1.ExchangeRequest.more:type_name -> cacheservice.driver.v1.ExchangeRequest
-	77,  // 48: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	76,  // 49: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	82,  // 48: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	81,  // 49: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
 	33,  // 50: cacheservice.driver.v1.GetResultColumns.leases:type_name -> cacheservice.driver.v1.LeaseAt
 	35,  // 51: cacheservice.driver.v1.GetResultColumns.load_failures:type_name -> cacheservice.driver.v1.LoadFailureAt
 	34,  // 52: cacheservice.driver.v1.GetResultColumns.tickets:type_name -> cacheservice.driver.v1.TicketAt
 	5,   // 53: cacheservice.driver.v1.LoadFailureAt.failure:type_name -> cacheservice.driver.v1.LoadFailure
-	85,  // 54: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	90,  // 54: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
 	7,   // 55: cacheservice.driver.v1.KeyResult.get:type_name -> cacheservice.driver.v1.GetResponse
 	10,  // 56: cacheservice.driver.v1.KeyResult.set:type_name -> cacheservice.driver.v1.SetResponse
-	86,  // 57: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	87,  // 58: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	88,  // 59: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	91,  // 57: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	92,  // 58: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	93,  // 59: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
 	13,  // 60: cacheservice.driver.v1.KeyResult.release:type_name -> cacheservice.driver.v1.ReleaseLeaseResponse
-	71,  // 61: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
-	89,  // 62: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	54,  // 63: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
+	76,  // 61: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
+	94,  // 62: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	59,  // 63: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
 	38,  // 64: cacheservice.driver.v1.KeyResults.results:type_name -> cacheservice.driver.v1.KeyResult
-	81,  // 65: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
+	86,  // 65: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
 	32,  // 66: cacheservice.driver.v1.ExchangeResponse.get:type_name -> cacheservice.driver.v1.GetResultColumns
 	36,  // 67: cacheservice.driver.v1.ExchangeResponse.set:type_name -> cacheservice.driver.v1.SetResultColumns
 	37,  // 68: cacheservice.driver.v1.ExchangeResponse.delete:type_name -> cacheservice.driver.v1.DeleteResultColumns
 	39,  // 69: cacheservice.driver.v1.ExchangeResponse.operations:type_name -> cacheservice.driver.v1.KeyResults
 	30,  // 70: cacheservice.driver.v1.ExchangeResponse.flat:type_name -> cacheservice.driver.v1.FlatResponse
-	43,  // 71: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
+	48,  // 71: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
 	40,  // 72: cacheservice.driver.v1.ExchangeResponse.errors:type_name -> cacheservice.driver.v1.ExchangeError
-	81,  // 73: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	44,  // 74: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
-	72,  // 75: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
-	90,  // 76: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	91,  // 77: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	92,  // 78: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	73,  // 79: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
-	49,  // 80: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
-	47,  // 81: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
-	51,  // 82: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
-	49,  // 83: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
-	93,  // 84: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
-	94,  // 85: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
-	95,  // 86: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
-	55,  // 87: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	96,  // 88: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
-	55,  // 89: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	97,  // 90: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
-	55,  // 91: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	98,  // 92: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
-	99,  // 93: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
-	55,  // 94: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	55,  // 95: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	55,  // 96: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	100, // 97: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
-	101, // 98: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
-	102, // 99: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
-	56,  // 100: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
-	58,  // 101: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
-	103, // 102: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
-	60,  // 103: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
-	104, // 104: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
-	105, // 105: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
-	106, // 106: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
-	62,  // 107: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
-	64,  // 108: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
-	107, // 109: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
-	108, // 110: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
-	66,  // 111: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
-	68,  // 112: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
-	109, // 113: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
-	110, // 114: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
-	111, // 115: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
-	112, // 116: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
-	57,  // 117: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
-	59,  // 118: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
-	113, // 119: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
-	61,  // 120: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
-	114, // 121: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
-	115, // 122: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
-	116, // 123: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
-	63,  // 124: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
-	65,  // 125: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
-	117, // 126: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
-	118, // 127: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
-	67,  // 128: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
-	69,  // 129: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
-	119, // 130: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
-	31,  // 131: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
-	15,  // 132: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
-	53,  // 133: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
-	50,  // 134: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
-	6,   // 135: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
-	8,   // 136: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
-	17,  // 137: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
-	11,  // 138: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
-	18,  // 139: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
-	21,  // 140: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
-	120, // 141: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
-	45,  // 142: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
-	62,  // 143: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
-	56,  // 144: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
-	58,  // 145: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
-	60,  // 146: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
-	64,  // 147: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
-	66,  // 148: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
-	68,  // 149: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
-	41,  // 150: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
-	16,  // 151: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
-	54,  // 152: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
-	52,  // 153: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
-	7,   // 154: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
-	10,  // 155: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
-	86,  // 156: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	13,  // 157: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
-	20,  // 158: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
-	23,  // 159: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
-	48,  // 160: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
-	46,  // 161: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
-	63,  // 162: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
-	57,  // 163: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
-	59,  // 164: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
-	61,  // 165: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
-	65,  // 166: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
-	67,  // 167: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
-	69,  // 168: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
-	150, // [150:169] is the sub-list for method output_type
-	131, // [131:150] is the sub-list for method input_type
-	131, // [131:131] is the sub-list for extension type_name
-	131, // [131:131] is the sub-list for extension extendee
-	0,   // [0:131] is the sub-list for field type_name
+	86,  // 73: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	49,  // 74: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
+	27,  // 75: cacheservice.driver.v1.HoldRequest.reads:type_name -> cacheservice.driver.v1.KeyOperation
+	43,  // 76: cacheservice.driver.v1.HoldRequest.uses:type_name -> cacheservice.driver.v1.CopyUse
+	45,  // 77: cacheservice.driver.v1.HoldResponse.recall:type_name -> cacheservice.driver.v1.Recall
+	46,  // 78: cacheservice.driver.v1.HoldResponse.copies:type_name -> cacheservice.driver.v1.Copy
+	38,  // 79: cacheservice.driver.v1.Copy.result:type_name -> cacheservice.driver.v1.KeyResult
+	77,  // 80: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
+	95,  // 81: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	96,  // 82: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	97,  // 83: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	78,  // 84: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
+	54,  // 85: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
+	52,  // 86: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
+	56,  // 87: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
+	54,  // 88: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
+	98,  // 89: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
+	99,  // 90: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
+	100, // 91: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
+	60,  // 92: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	101, // 93: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
+	60,  // 94: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	102, // 95: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
+	60,  // 96: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	103, // 97: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
+	104, // 98: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
+	60,  // 99: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	60,  // 100: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	60,  // 101: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	105, // 102: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
+	106, // 103: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
+	107, // 104: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
+	61,  // 105: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
+	63,  // 106: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
+	108, // 107: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
+	65,  // 108: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
+	109, // 109: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
+	110, // 110: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
+	111, // 111: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
+	67,  // 112: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
+	69,  // 113: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
+	112, // 114: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
+	113, // 115: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
+	71,  // 116: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
+	73,  // 117: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
+	114, // 118: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
+	115, // 119: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
+	116, // 120: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
+	117, // 121: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
+	62,  // 122: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
+	64,  // 123: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
+	118, // 124: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
+	66,  // 125: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
+	119, // 126: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
+	120, // 127: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
+	121, // 128: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
+	68,  // 129: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
+	70,  // 130: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
+	122, // 131: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
+	123, // 132: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
+	72,  // 133: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
+	74,  // 134: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
+	124, // 135: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
+	31,  // 136: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
+	42,  // 137: cacheservice.driver.v1.DriverService.Hold:input_type -> cacheservice.driver.v1.HoldRequest
+	15,  // 138: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
+	58,  // 139: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
+	55,  // 140: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
+	6,   // 141: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
+	8,   // 142: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
+	17,  // 143: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
+	11,  // 144: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
+	18,  // 145: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
+	21,  // 146: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
+	125, // 147: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
+	50,  // 148: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
+	67,  // 149: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
+	61,  // 150: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
+	63,  // 151: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
+	65,  // 152: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
+	69,  // 153: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
+	71,  // 154: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
+	73,  // 155: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
+	41,  // 156: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
+	44,  // 157: cacheservice.driver.v1.DriverService.Hold:output_type -> cacheservice.driver.v1.HoldResponse
+	16,  // 158: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
+	59,  // 159: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
+	57,  // 160: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
+	7,   // 161: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
+	10,  // 162: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
+	91,  // 163: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	13,  // 164: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
+	20,  // 165: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
+	23,  // 166: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
+	53,  // 167: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
+	51,  // 168: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
+	68,  // 169: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
+	62,  // 170: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
+	64,  // 171: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
+	66,  // 172: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
+	70,  // 173: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
+	72,  // 174: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
+	74,  // 175: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
+	156, // [156:176] is the sub-list for method output_type
+	136, // [136:156] is the sub-list for method input_type
+	136, // [136:136] is the sub-list for extension type_name
+	136, // [136:136] is the sub-list for extension extendee
+	0,   // [0:136] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_driver_v1_driver_proto_init() }
@@ -8216,18 +8636,18 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 		(*ExchangeResponse_Flat)(nil),
 		(*ExchangeResponse_Track)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[42].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[47].OneofWrappers = []any{
 		(*WatchResponse_Invalidation)(nil),
 		(*WatchResponse_Heartbeat)(nil),
 		(*WatchResponse_Gap)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[43].OneofWrappers = []any{}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[52].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[48].OneofWrappers = []any{}
+	file_cacheservice_driver_v1_driver_proto_msgTypes[57].OneofWrappers = []any{
 		(*SortedSetRangeRequest_Ranks)(nil),
 		(*SortedSetRangeRequest_Scores)(nil),
 		(*SortedSetRangeRequest_After)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[66].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[71].OneofWrappers = []any{
 		(*CollectionOperation_SortedSetAdd)(nil),
 		(*CollectionOperation_SortedSetIncrement)(nil),
 		(*CollectionOperation_SortedSetRemove)(nil),
@@ -8246,7 +8666,7 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 		(*CollectionOperation_SetMembers)(nil),
 		(*CollectionOperation_SetCombine)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[67].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[72].OneofWrappers = []any{
 		(*CollectionResult_SortedSetAdd)(nil),
 		(*CollectionResult_SortedSetIncrement)(nil),
 		(*CollectionResult_SortedSetRemove)(nil),
@@ -8271,7 +8691,7 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_driver_v1_driver_proto_rawDesc), len(file_cacheservice_driver_v1_driver_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   70,
+			NumMessages:   75,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

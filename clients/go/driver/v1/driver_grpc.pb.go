@@ -30,6 +30,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	DriverService_Exchange_FullMethodName     = "/cacheservice.driver.v1.DriverService/Exchange"
+	DriverService_Hold_FullMethodName         = "/cacheservice.driver.v1.DriverService/Hold"
 	DriverService_RenewLeases_FullMethodName  = "/cacheservice.driver.v1.DriverService/RenewLeases"
 	DriverService_Revoke_FullMethodName       = "/cacheservice.driver.v1.DriverService/Revoke"
 	DriverService_Export_FullMethodName       = "/cacheservice.driver.v1.DriverService/Export"
@@ -60,6 +61,12 @@ type DriverServiceClient interface {
 	//
 	// tests/e2e/go_client/main.go has an example in Go.
 	Exchange(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ExchangeRequest, ExchangeResponse], error)
+	// The stream of a near cache to one node, which grants copies of the keys whose primary it is, and recalls them.
+	// Both sides apply the messages in order. See "Near caches" in clients/conformance/PROTOCOL.md.
+	//
+	// Ends with OK when the node drains, with UNAUTHENTICATED once the caller's credentials are revoked, and with
+	// RESOURCE_EXHAUSTED beyond about 30,000 streams.
+	Hold(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[HoldRequest, HoldResponse], error)
 	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
 	// takes the loader for dead. Idempotent.
 	RenewLeases(ctx context.Context, in *RenewLeasesRequest, opts ...grpc.CallOption) (*RenewLeasesResponse, error)
@@ -114,6 +121,19 @@ func (c *driverServiceClient) Exchange(ctx context.Context, opts ...grpc.CallOpt
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type DriverService_ExchangeClient = grpc.BidiStreamingClient[ExchangeRequest, ExchangeResponse]
+
+func (c *driverServiceClient) Hold(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[HoldRequest, HoldResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &DriverService_ServiceDesc.Streams[1], DriverService_Hold_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[HoldRequest, HoldResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type DriverService_HoldClient = grpc.BidiStreamingClient[HoldRequest, HoldResponse]
 
 func (c *driverServiceClient) RenewLeases(ctx context.Context, in *RenewLeasesRequest, opts ...grpc.CallOption) (*RenewLeasesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
@@ -217,7 +237,7 @@ func (c *driverServiceClient) Scan(ctx context.Context, in *v1.ScanRequest, opts
 
 func (c *driverServiceClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &DriverService_ServiceDesc.Streams[1], DriverService_Watch_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &DriverService_ServiceDesc.Streams[2], DriverService_Watch_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -251,6 +271,12 @@ type DriverServiceServer interface {
 	//
 	// tests/e2e/go_client/main.go has an example in Go.
 	Exchange(grpc.BidiStreamingServer[ExchangeRequest, ExchangeResponse]) error
+	// The stream of a near cache to one node, which grants copies of the keys whose primary it is, and recalls them.
+	// Both sides apply the messages in order. See "Near caches" in clients/conformance/PROTOCOL.md.
+	//
+	// Ends with OK when the node drains, with UNAUTHENTICATED once the caller's credentials are revoked, and with
+	// RESOURCE_EXHAUSTED beyond about 30,000 streams.
+	Hold(grpc.BidiStreamingServer[HoldRequest, HoldResponse]) error
 	// Extends up to 10,000 leases by their lease_ms from now. Call it every lease_ms / 3 during a load, or the node
 	// takes the loader for dead. Idempotent.
 	RenewLeases(context.Context, *RenewLeasesRequest) (*RenewLeasesResponse, error)
@@ -295,6 +321,9 @@ type UnimplementedDriverServiceServer struct{}
 
 func (UnimplementedDriverServiceServer) Exchange(grpc.BidiStreamingServer[ExchangeRequest, ExchangeResponse]) error {
 	return status.Error(codes.Unimplemented, "method Exchange not implemented")
+}
+func (UnimplementedDriverServiceServer) Hold(grpc.BidiStreamingServer[HoldRequest, HoldResponse]) error {
+	return status.Error(codes.Unimplemented, "method Hold not implemented")
 }
 func (UnimplementedDriverServiceServer) RenewLeases(context.Context, *RenewLeasesRequest) (*RenewLeasesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RenewLeases not implemented")
@@ -356,6 +385,13 @@ func _DriverService_Exchange_Handler(srv interface{}, stream grpc.ServerStream) 
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type DriverService_ExchangeServer = grpc.BidiStreamingServer[ExchangeRequest, ExchangeResponse]
+
+func _DriverService_Hold_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(DriverServiceServer).Hold(&grpc.GenericServerStream[HoldRequest, HoldResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type DriverService_HoldServer = grpc.BidiStreamingServer[HoldRequest, HoldResponse]
 
 func _DriverService_RenewLeases_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RenewLeasesRequest)
@@ -600,6 +636,12 @@ var DriverService_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "Exchange",
 			Handler:       _DriverService_Exchange_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
+		{
+			StreamName:    "Hold",
+			Handler:       _DriverService_Hold_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
 		},

@@ -71,6 +71,7 @@ export interface Topology {
   retainedKeys: KeySet | undefined;
   origins: OriginSettings[];
   loadingClients: number;
+  nearCacheKeys: KeySet | undefined;
 }
 
 export interface OriginSettings {
@@ -382,6 +383,7 @@ function createBaseTopology(): Topology {
     retainedKeys: undefined,
     origins: [],
     loadingClients: 0,
+    nearCacheKeys: undefined,
   };
 }
 
@@ -422,6 +424,9 @@ export const Topology: MessageFns<Topology> = {
     }
     if (message.loadingClients !== 0) {
       writer.uint32(88).uint32(message.loadingClients);
+    }
+    if (message.nearCacheKeys !== undefined) {
+      KeySet.encode(message.nearCacheKeys, writer.uint32(98).fork()).join();
     }
     return writer;
   },
@@ -527,6 +532,14 @@ export const Topology: MessageFns<Topology> = {
             message.loadingClients = reader.uint32();
             continue;
           }
+          case 12: {
+            if (tag !== 98) {
+              break;
+            }
+
+            message.nearCacheKeys = KeySet.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -559,6 +572,9 @@ export const Topology: MessageFns<Topology> = {
       : undefined;
     message.origins = object.origins?.map((e) => OriginSettings.fromPartial(e)) || [];
     message.loadingClients = object.loadingClients ?? 0;
+    message.nearCacheKeys = (object.nearCacheKeys !== undefined && object.nearCacheKeys !== null)
+      ? KeySet.fromPartial(object.nearCacheKeys)
+      : undefined;
     return message;
   },
 };

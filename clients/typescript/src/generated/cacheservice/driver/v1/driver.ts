@@ -443,6 +443,42 @@ export interface ExchangeResponse {
   clockMs: bigint;
 }
 
+export interface HoldRequest {
+  requestId: bigint;
+  reads: KeyOperation[];
+  confirmed: bigint;
+  uses: CopyUse[];
+  release: boolean;
+  holder: string;
+}
+
+export interface CopyUse {
+  key: string;
+  reads: number;
+  missing: boolean;
+}
+
+export interface HoldResponse {
+  requestId: bigint;
+  recall: Recall | undefined;
+  leaseMs: number;
+  exactLeaseMs: number;
+  copies: Copy[];
+}
+
+export interface Recall {
+  number: bigint;
+  keys: string[];
+  all: boolean;
+  endsLeases: boolean;
+}
+
+export interface Copy {
+  result: KeyResult | undefined;
+  keepMs: bigint;
+  exact: boolean;
+}
+
 export interface TrackRequest {
   prefixes: string[];
   thisNodeOnly: boolean;
@@ -5470,6 +5506,492 @@ export const ExchangeResponse: MessageFns<ExchangeResponse> = {
   },
 };
 
+function createBaseHoldRequest(): HoldRequest {
+  return { requestId: 0n, reads: [], confirmed: 0n, uses: [], release: false, holder: "" };
+}
+
+export const HoldRequest: MessageFns<HoldRequest> = {
+  encode(message: HoldRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.requestId !== 0n) {
+      if (BigInt.asUintN(64, message.requestId) !== message.requestId) {
+        throw new globalThis.Error("value provided for field message.requestId of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.requestId);
+    }
+    for (const v of message.reads) {
+      KeyOperation.encode(v!, writer.uint32(18).fork()).join();
+    }
+    if (message.confirmed !== 0n) {
+      if (BigInt.asUintN(64, message.confirmed) !== message.confirmed) {
+        throw new globalThis.Error("value provided for field message.confirmed of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.confirmed);
+    }
+    for (const v of message.uses) {
+      CopyUse.encode(v!, writer.uint32(34).fork()).join();
+    }
+    if (message.release !== false) {
+      writer.uint32(40).bool(message.release);
+    }
+    if (message.holder !== "") {
+      writer.uint32(50).string(message.holder);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): HoldRequest {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseHoldRequest();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.requestId = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.reads.push(KeyOperation.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.confirmed = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.uses.push(CopyUse.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.release = reader.bool();
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.holder = reader.string();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<HoldRequest>): HoldRequest {
+    return HoldRequest.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<HoldRequest>): HoldRequest {
+    const message = createBaseHoldRequest();
+    message.requestId = (object.requestId !== undefined && object.requestId !== null) ? BigInt(object.requestId) : 0n;
+    message.reads = object.reads?.map((e) => KeyOperation.fromPartial(e)) || [];
+    message.confirmed = (object.confirmed !== undefined && object.confirmed !== null) ? BigInt(object.confirmed) : 0n;
+    message.uses = object.uses?.map((e) => CopyUse.fromPartial(e)) || [];
+    message.release = object.release ?? false;
+    message.holder = object.holder ?? "";
+    return message;
+  },
+};
+
+function createBaseCopyUse(): CopyUse {
+  return { key: "", reads: 0, missing: false };
+}
+
+export const CopyUse: MessageFns<CopyUse> = {
+  encode(message: CopyUse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.key !== "") {
+      writer.uint32(10).string(message.key);
+    }
+    if (message.reads !== 0) {
+      writer.uint32(16).uint32(message.reads);
+    }
+    if (message.missing !== false) {
+      writer.uint32(24).bool(message.missing);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): CopyUse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseCopyUse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.key = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.reads = reader.uint32();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.missing = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<CopyUse>): CopyUse {
+    return CopyUse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<CopyUse>): CopyUse {
+    const message = createBaseCopyUse();
+    message.key = object.key ?? "";
+    message.reads = object.reads ?? 0;
+    message.missing = object.missing ?? false;
+    return message;
+  },
+};
+
+function createBaseHoldResponse(): HoldResponse {
+  return { requestId: 0n, recall: undefined, leaseMs: 0, exactLeaseMs: 0, copies: [] };
+}
+
+export const HoldResponse: MessageFns<HoldResponse> = {
+  encode(message: HoldResponse, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.requestId !== 0n) {
+      if (BigInt.asUintN(64, message.requestId) !== message.requestId) {
+        throw new globalThis.Error("value provided for field message.requestId of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.requestId);
+    }
+    if (message.recall !== undefined) {
+      Recall.encode(message.recall, writer.uint32(18).fork()).join();
+    }
+    if (message.leaseMs !== 0) {
+      writer.uint32(24).uint32(message.leaseMs);
+    }
+    if (message.exactLeaseMs !== 0) {
+      writer.uint32(32).uint32(message.exactLeaseMs);
+    }
+    for (const v of message.copies) {
+      Copy.encode(v!, writer.uint32(42).fork()).join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): HoldResponse {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseHoldResponse();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.requestId = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.recall = Recall.decode(reader, reader.uint32());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.leaseMs = reader.uint32();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.exactLeaseMs = reader.uint32();
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.copies.push(Copy.decode(reader, reader.uint32()));
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<HoldResponse>): HoldResponse {
+    return HoldResponse.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<HoldResponse>): HoldResponse {
+    const message = createBaseHoldResponse();
+    message.requestId = (object.requestId !== undefined && object.requestId !== null) ? BigInt(object.requestId) : 0n;
+    message.recall = (object.recall !== undefined && object.recall !== null)
+      ? Recall.fromPartial(object.recall)
+      : undefined;
+    message.leaseMs = object.leaseMs ?? 0;
+    message.exactLeaseMs = object.exactLeaseMs ?? 0;
+    message.copies = object.copies?.map((e) => Copy.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseRecall(): Recall {
+  return { number: 0n, keys: [], all: false, endsLeases: false };
+}
+
+export const Recall: MessageFns<Recall> = {
+  encode(message: Recall, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.number !== 0n) {
+      if (BigInt.asUintN(64, message.number) !== message.number) {
+        throw new globalThis.Error("value provided for field message.number of type uint64 too large");
+      }
+      writer.uint32(8).uint64(message.number);
+    }
+    for (const v of message.keys) {
+      writer.uint32(18).string(v!);
+    }
+    if (message.all !== false) {
+      writer.uint32(24).bool(message.all);
+    }
+    if (message.endsLeases !== false) {
+      writer.uint32(32).bool(message.endsLeases);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Recall {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseRecall();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.number = reader.uint64() as bigint;
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.keys.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.all = reader.bool();
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.endsLeases = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Recall>): Recall {
+    return Recall.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Recall>): Recall {
+    const message = createBaseRecall();
+    message.number = (object.number !== undefined && object.number !== null) ? BigInt(object.number) : 0n;
+    message.keys = object.keys?.map((e) => e) || [];
+    message.all = object.all ?? false;
+    message.endsLeases = object.endsLeases ?? false;
+    return message;
+  },
+};
+
+function createBaseCopy(): Copy {
+  return { result: undefined, keepMs: 0n, exact: false };
+}
+
+export const Copy: MessageFns<Copy> = {
+  encode(message: Copy, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.result !== undefined) {
+      KeyResult.encode(message.result, writer.uint32(10).fork()).join();
+    }
+    if (message.keepMs !== 0n) {
+      if (BigInt.asUintN(64, message.keepMs) !== message.keepMs) {
+        throw new globalThis.Error("value provided for field message.keepMs of type uint64 too large");
+      }
+      writer.uint32(16).uint64(message.keepMs);
+    }
+    if (message.exact !== false) {
+      writer.uint32(24).bool(message.exact);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): Copy {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseCopy();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.result = KeyResult.decode(reader, reader.uint32());
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.keepMs = reader.uint64() as bigint;
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.exact = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<Copy>): Copy {
+    return Copy.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<Copy>): Copy {
+    const message = createBaseCopy();
+    message.result = (object.result !== undefined && object.result !== null)
+      ? KeyResult.fromPartial(object.result)
+      : undefined;
+    message.keepMs = (object.keepMs !== undefined && object.keepMs !== null) ? BigInt(object.keepMs) : 0n;
+    message.exact = object.exact ?? false;
+    return message;
+  },
+};
+
 function createBaseTrackRequest(): TrackRequest {
   return { prefixes: [], thisNodeOnly: false };
 }
@@ -9498,6 +10020,15 @@ export const DriverServiceService = {
     responseSerialize: (value: ExchangeResponse): Buffer => Buffer.from(ExchangeResponse.encode(value).finish()),
     responseDeserialize: (value: Buffer): ExchangeResponse => ExchangeResponse.decode(value),
   },
+  hold: {
+    path: "/cacheservice.driver.v1.DriverService/Hold" as const,
+    requestStream: true as const,
+    responseStream: true as const,
+    requestSerialize: (value: HoldRequest): Buffer => Buffer.from(HoldRequest.encode(value).finish()),
+    requestDeserialize: (value: Buffer): HoldRequest => HoldRequest.decode(value),
+    responseSerialize: (value: HoldResponse): Buffer => Buffer.from(HoldResponse.encode(value).finish()),
+    responseDeserialize: (value: Buffer): HoldResponse => HoldResponse.decode(value),
+  },
   renewLeases: {
     path: "/cacheservice.driver.v1.DriverService/RenewLeases" as const,
     requestStream: false as const,
@@ -9602,6 +10133,7 @@ export const DriverServiceService = {
 
 export interface DriverServiceServer extends UntypedServiceImplementation {
   exchange: handleBidiStreamingCall<ExchangeRequest, ExchangeResponse>;
+  hold: handleBidiStreamingCall<HoldRequest, HoldResponse>;
   renewLeases: handleUnaryCall<RenewLeasesRequest, RenewLeasesResponse>;
   revoke: handleUnaryCall<RevokeRequest, RevokeResponse>;
   export: handleUnaryCall<ExportRequest, ExportResponse>;
@@ -9619,6 +10151,9 @@ export interface DriverServiceClient extends Client {
   exchange(): ClientDuplexStream<ExchangeRequest, ExchangeResponse>;
   exchange(options: Partial<CallOptions>): ClientDuplexStream<ExchangeRequest, ExchangeResponse>;
   exchange(metadata: Metadata, options?: Partial<CallOptions>): ClientDuplexStream<ExchangeRequest, ExchangeResponse>;
+  hold(): ClientDuplexStream<HoldRequest, HoldResponse>;
+  hold(options: Partial<CallOptions>): ClientDuplexStream<HoldRequest, HoldResponse>;
+  hold(metadata: Metadata, options?: Partial<CallOptions>): ClientDuplexStream<HoldRequest, HoldResponse>;
   renewLeases(
     request: RenewLeasesRequest,
     callback: (error: ServiceError | null, response: RenewLeasesResponse) => void,
