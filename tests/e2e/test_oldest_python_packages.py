@@ -15,7 +15,7 @@ from cacheservice import SyncClient
 from cacheservice.testing import ProcessCluster
 
 with ProcessCluster(1) as cluster, SyncClient(cluster.addresses[0], timeout=60) as cache:
-    print([cache.get_or_load("user:1", lambda: name, ttl=600) for name in (b"Ada", b"Bob")])
+    print([cache.get_or_load("user:1", lambda _: name, ttl=600) for name in (b"Ada", b"Bob")])
 """
 
 
