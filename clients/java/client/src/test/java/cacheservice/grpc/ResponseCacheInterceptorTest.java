@@ -84,7 +84,10 @@ class ResponseCacheInterceptorTest {
 
   @Test void shapes() throws Exception {
     for (var each : Fixtures.vectors("responses.json", "shapes")) {
-      var file = FileDescriptor.buildFrom(FileDescriptorProto.parseFrom(HexFormat.of().parseHex(each.get("file").getAsString())), new FileDescriptor[0]);
+      var source = FileDescriptorProto.parseFrom(HexFormat.of().parseHex(each.get("file").getAsString()));
+      // Code that is generated from an edition needs protobuf 4, which came with this class.
+      if (source.getSyntax().equals("editions") && FileDescriptor.class.getResource("RuntimeVersion.class") == null) continue;
+      var file = FileDescriptor.buildFrom(source, new FileDescriptor[0]);
       var mark = HexFormat.of().formatHex(Shape.mark(file.findMessageTypeByName("Product")));
       assertEquals(each.get("mark").getAsString(), mark, each.get("change").getAsString());
     }
