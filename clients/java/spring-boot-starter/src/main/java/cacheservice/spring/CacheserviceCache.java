@@ -96,7 +96,7 @@ final class CacheserviceCache implements Cache {
   @Override
   @SuppressWarnings("unchecked")
   public <T> T get(Object key, Callable<T> loader) {
-    var load = new Load(this, spell(key), ResolvableType.NONE, value -> true, transaction());
+    var load = Load.of(this, spell(key), ResolvableType.NONE, value -> true, transaction());
     try {
       return (T) load.get(loader);
     } catch (Exception error) {
@@ -108,7 +108,7 @@ final class CacheserviceCache implements Cache {
   @Override
   @SuppressWarnings("unchecked")
   public <T> CompletableFuture<T> retrieve(Object key, Supplier<CompletableFuture<T>> loader) {
-    var load = new Load(this, spell(key), ResolvableType.NONE, value -> true, transaction());
+    var load = Load.of(this, spell(key), ResolvableType.NONE, value -> true, transaction());
     return (CompletableFuture<T>) load.getAsync(new Caller(List.of()), () -> (CompletableFuture<Object>) loader.get());
   }
 
@@ -168,7 +168,7 @@ final class CacheserviceCache implements Cache {
 
   /** A stale entry is a miss, because this caller would not refresh it. */
   CompletableFuture<ValueWrapper> lookup(String key, ResolvableType type, Transaction transaction) {
-    if (isChanged(key, transaction)) return CompletableFuture.completedFuture(null);
+    if (isChanged(key, transaction) || evictions.covers(key, prefix())) return CompletableFuture.completedFuture(null);
     return client
         .lookupAsync(key, format.codec(type))
         .handle(

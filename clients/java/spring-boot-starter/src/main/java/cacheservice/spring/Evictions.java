@@ -36,6 +36,9 @@ final class Evictions implements AutoCloseable {
   private final Set<Removal> deletions = Collections.synchronizedSet(new LinkedHashSet<>());
   /** A queue of their own, because in an outage each miss may cause a put. */
   private final Set<Removal> failedPuts = Collections.synchronizedSet(new LinkedHashSet<>());
+  /** The one that {@link #retry} has taken out of its queue. */
+  private volatile Removal attempted;
+  private volatile boolean hasEverFailed;
   private final CacheClient client;
   private final ValueCodec<Boolean> isAdded;
   private final BooleanSupplier hasStarted;
@@ -54,6 +57,20 @@ final class Evictions implements AutoCloseable {
 
   int pending() {
     return deletions.size() + failedPuts.size();
+  }
+
+  /** Whether the key's entry still has to be removed, and so is a miss. Ask before the read, which a removal could overtake. */
+  boolean covers(String key, String prefix) {
+    return hasEverFailed && (isPending(new Removal(key, false)) || isPending(new Removal(prefix, true)));
+  }
+
+  /** In this order, it finds a removal that leaves its queue or returns to it meanwhile. */
+  private boolean isPending(Removal removal) {
+    return isQueued(removal) || removal.equals(attempted) || isQueued(removal);
+  }
+
+  private boolean isQueued(Removal removal) {
+    return deletions.contains(removal) || failedPuts.contains(removal);
   }
 
   /** Returns whether an entry is known to have been removed. */
@@ -123,6 +140,7 @@ final class Evictions implements AutoCloseable {
     boolean fits = queue.size() < MAX_PENDING || queue.contains(removal);
     if (isRefusal || !fits) dropped.increment();
     if (isRefusal) throw error;
+    hasEverFailed = true;
     if (fits) queue.add(removal);
     return fits;
   }
@@ -147,6 +165,7 @@ final class Evictions implements AutoCloseable {
       // Each is removed before its attempt, so that an equal one that is added meanwhile gets a later attempt.
       for (Removal removal : new ArrayList<>(queue)) {
         if (!client.isAvailable() || System.nanoTime() - start > ROUND_NANOS) return;
+        attempted = removal;
         queue.remove(removal);
         try {
           send(removal);
@@ -156,6 +175,7 @@ final class Evictions implements AutoCloseable {
         } catch (RuntimeException error) {
           queue.add(removal); // Even if another has taken its place, since its caller can no longer be told.
         }
+        attempted = null;
       }
     }
   }

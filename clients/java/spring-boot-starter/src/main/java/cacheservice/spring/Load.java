@@ -10,6 +10,7 @@ import cacheservice.EntryOptions;
 import cacheservice.Reservation;
 import cacheservice.spring.Transaction.Writes;
 import io.grpc.Context;
+import java.util.UUID;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
@@ -36,7 +37,17 @@ final class Load {
   private volatile boolean hasRun;
 
   /** {@code transaction} is null outside of one. */
-  Load(CacheserviceCache cache, String key, ResolvableType type, Predicate<Object> cacheIf, Transaction transaction) {
+  static Load of(CacheserviceCache cache, String key, ResolvableType type, Predicate<Object> cacheIf, Transaction transaction) {
+    boolean isOutdated = cache.evictions.covers(key, cache.prefix()) && !cache.isChanged(key, transaction);
+    return isOutdated ? unshared(cache, key, type) : new Load(cache, key, type, cacheIf, transaction);
+  }
+
+  /** It neither reads nor writes the key, but needs a permit like any other. */
+  static Load unshared(CacheserviceCache cache, String key, ResolvableType type) {
+    return new Load(cache, key + "#" + UUID.randomUUID(), type, value -> false, null);
+  }
+
+  private Load(CacheserviceCache cache, String key, ResolvableType type, Predicate<Object> cacheIf, Transaction transaction) {
     this.cache = cache;
     this.key = key;
     this.type = type;

@@ -7,7 +7,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
@@ -185,11 +184,10 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       }
       CacheserviceCache cache = onlyCache();
       String key = cache.spell(generated);
-      // Nobody shares the load of a key that is taken, but it needs a permit like any other.
       Function<Transaction, Load> load =
           isTaken(generated)
-              ? transaction -> new Load(cache, key + "#" + UUID.randomUUID(), type, value -> false, null)
-              : transaction -> new Load(cache, key, type, this::canPutToCache, transaction);
+              ? transaction -> Load.unshared(cache, key, type)
+              : transaction -> Load.of(cache, key, type, this::canPutToCache, transaction);
       Class<?> declared = getMethod().getReturnType();
       if (declared == CompletableFuture.class) {
         var caller = new Caller(decorators);

@@ -421,6 +421,27 @@ class CachingTest {
   }
 
   @Test
+  void anEntryIsAMissWhileItsEvictionWaits() throws Exception {
+    try (var application = start("cacheservice.timeout=500ms")) {
+      Shop cutOff = application.getBean(Shop.class);
+      var products = (CacheserviceCache) application.getBean(CacheManager.class).getCache("products");
+      shop.put(id, "old");
+      synchronized (products.evictions) { // This holds up the retries.
+        Node.SHARED.command("pause");
+        try {
+          await().atMost(Duration.ofSeconds(40)).until(() -> products.get("other") == null && !products.client.isAvailable());
+          cutOff.evict(id);
+        } finally {
+          Node.SHARED.command("resume");
+        }
+        await().atMost(Duration.ofSeconds(40)).until(() -> products.get("other") == null && products.client.isAvailable());
+        for (Style style : Style.values()) assertThat(style.call(cutOff, id, () -> "new")).isEqualTo("new");
+        assertThat(products.get(id)).isNull();
+      }
+    }
+  }
+
+  @Test
   void cachesThatAreNamedLaterHaveMetrics() {
     var registry = new SimpleMeterRegistry();
     first.getBean(MeterBinder.class).bindTo(registry);
