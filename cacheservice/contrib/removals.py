@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Self
 
@@ -42,6 +43,13 @@ class ThreadRemovals:
         self._cache = cache
         self._failed = FailedWrites(cache, CircuitBreaker())
 
+    def __bool__(self) -> bool:
+        return bool(self._failed)
+
+    def covers(self, key: str, tags: Iterable[str]) -> bool:
+        """Whether the entry is still to be removed, and so counts as a miss."""
+        return self._failed.covers(key, tags)
+
     def run(self, outdated: Outdated, *, may_raise: bool) -> None:
         """Without `may_raise`, it logs the error of a removal that is neither done nor queued."""
         outage, lost = None, None
@@ -66,7 +74,14 @@ class TaskRemovals:
         self._cache = cache
         self._tasks: set[asyncio.Task[None]] = set()
         self._failed: list[tuple[Kind, list[str]]] = []
+        self._pending = Counter[tuple[Kind, str]]()
         self._bytes = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._failed)
+
+    def covers(self, key: str, tags: Iterable[str]) -> bool:
+        return ("key", key) in self._pending or any(("tag", tag) in self._pending for tag in tags)
 
     def start(self, outdated: Outdated, *, may_raise: bool) -> asyncio.Task[None]:
         """Returns a task that does what `ThreadRemovals.run` does."""
@@ -99,6 +114,7 @@ class TaskRemovals:
         if not self._failed:
             self._spawn(self._retry())
         self._failed.append((kind, names))
+        self._pending.update((kind, name) for name in names)
         self._bytes += _size(names)
         return True
 
@@ -109,11 +125,13 @@ class TaskRemovals:
                 if isinstance(error, TRANSIENT):
                     await asyncio.sleep(failed_writes.RETRY_SECONDS)
                 else:
-                    self._bytes -= _size(self._failed.pop(0)[1])
+                    kind, names = self._failed.pop(0)
+                    self._pending -= Counter((kind, name) for name in names)
+                    self._bytes -= _size(names)
                     _report(error, may_raise=False)
         finally:
             if self._failed:
-                self._failed, self._bytes = [], 0
+                self._failed, self._pending, self._bytes = [], Counter(), 0
                 _report(Unavailable("the event loop has ended before the cache was back"), may_raise=False)
 
 

@@ -14,6 +14,8 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only
 
 from cacheservice import Client, SyncClient
+from cacheservice.client.loading.call_keys import CallKeys
+from cacheservice.client.spelling import throwaway_key
 from cacheservice.client.values.arguments import checked_texts
 from cacheservice.client.values.keys import checked_keys
 from cacheservice.contrib.isolation import Isolation, has_begun
@@ -79,15 +81,32 @@ class SessionCache:
         """
         if options.get("background"):
             raise ValueError("background is not possible: the load would use the session after its caller")
-        through_cache: Any = self._cache.cached(
-            key, ignore=["session", *checked_texts("ignore", ignore, "name")], **options
-        )
+        ignored = ["session", *checked_texts("ignore", ignore, "name")]
+        tags = options["tags"] = checked_texts("tags", options.get("tags", ()), "tag")
+        through_cache: Any = self._cache.cached(key, ignore=ignored, **options)
 
         def decorate(function: Callable[Arguments, T]) -> Callable[Arguments, T]:
             wrap = _wrap_async if isinstance(self._cache, Client) else _wrap
-            return cast("Callable[Arguments, T]", wrap(function, _session_finder(function), through_cache))
+            find = _session_finder(function)
+            guard = functools.partial(self._guard, CallKeys(function, key, tags, ignored), through_cache)
+            return cast("Callable[Arguments, T]", wrap(function, find, guard))
 
         return decorate
+
+    def _guard(self, keys: CallKeys, through_cache: Callable[[Any], Any], load: Any) -> Callable[..., Any]:
+        """Caches `load`, except for the entries whose removal has failed. Their loads still need a permit."""
+        cached = through_cache(load)
+
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            if self._removals:
+                bound = keys.call(arguments, keywords)
+                if self._removals.covers(bound.key, keys.tags(bound)):
+                    own = functools.partial(keys.function, *bound.arguments, **bound.keywords)
+                    loader = _keep_async if isinstance(self._cache, Client) else _keep
+                    return self._cache.get_or_load(throwaway_key(bound.key), functools.partial(loader, own))
+            return cached(*arguments, **keywords)
+
+        return call
 
     def _remove(self, outdated: Outdated, *, may_await: bool = True, may_raise: bool = True) -> None:
         if isinstance(self._removals, TaskRemovals):
@@ -96,6 +115,14 @@ class SessionCache:
                 await_only(asyncio.shield(task))
         else:
             self._removals.run(outdated, may_raise=may_raise)
+
+
+def _keep(load: Callable[[], Any], _key: str) -> Any:
+    raise _Private(load())
+
+
+async def _keep_async(load: Callable[[], Any], _key: str) -> Any:
+    raise _Private(await load())
 
 
 def _wrap(function: Any, find: Callable[..., Any], through_cache: Callable[[Any], Any]) -> Any:

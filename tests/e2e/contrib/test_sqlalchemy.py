@@ -18,8 +18,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 
 from cacheservice import Client, SyncClient
 from cacheservice.contrib import removals
+from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.contrib.sqlalchemy import SessionCache
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, Unavailable
 from cacheservice.testing import NodeProcess, wait_until
 from tests.unit.contrib.conftest import NOBODY
 
@@ -176,6 +177,46 @@ async def test_a_server_repeats_a_failed_invalidation(
                 )
     finally:
         node.kill()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_an_entry_is_a_miss_while_its_invalidation_waits(
+    is_async: bool, node: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lost(*_names: object) -> None:
+        raise Unavailable("the call was lost")
+
+    monkeypatch.setattr(removals, "is_long_lived", lambda: True)
+    prices = dict.fromkeys("abc", 3)
+
+    def price(session: Any, name: str) -> int:
+        assert isinstance(session, AsyncSession)
+        return prices[name]
+
+    async def price_async(session: Any, name: str) -> int:
+        return price(session, name)
+
+    with SyncClient(node, timeout=10) as blocking:
+        async with Client(node, timeout=10) as client, AsyncSession() as session:
+            cache, prefix = SessionCache(client if is_async else blocking), f"waiting{is_async}:"
+            cached: Any = cache.cached(prefix + "{name}", ttl=600, tags=[prefix + "{name}"])
+            read = cached(price_async if is_async else price)
+
+            async def read_all() -> list[int]:
+                return [await read(session, name) if is_async else read(session, name) for name in prices]
+
+            assert await read_all() == [3, 3, 3]
+            prices.update(a=4, b=4, c=4)
+            with monkeypatch.context() as outage:
+                outage.setattr(removals, "_send", lost)
+                outage.setattr(FailedWrites, "_delete", lost)
+                await session.begin()
+                cache.invalidate(session, prefix + "a", tags=[prefix + "b"])
+                await session.commit()
+                assert await read_all() == [4, 4, 3]
+            await asyncio.to_thread(
+                wait_until, lambda: not blocking.get_many([prefix + "a", prefix + "b"]), "both are removed"
+            )
 
 
 @pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
