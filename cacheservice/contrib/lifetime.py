@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import sys
-from itertools import chain
-from traceback import walk_stack
+import threading
+from itertools import chain, starmap
+from operator import attrgetter
+from types import FrameType
 from typing import Final
 
 _EMBEDDING_SERVERS: Final = ("uwsgi", "mod_wsgi", "gunicorn.workers.base")
@@ -27,6 +30,7 @@ RQ is missing, because each of its jobs has a process that ends with it.
 """
 
 _is_declared = False
+_walking: Final = threading.RLock()
 
 
 def declare_long_lived() -> None:
@@ -39,6 +43,25 @@ def is_long_lived() -> bool:
     """Whether a known server or job worker runs in this process. It is slow, so ask only after failures."""
     if _is_declared or any(name in sys.modules for name in _EMBEDDING_SERVERS):
         return True
-    tops = (sys._getframe(), *sys._current_frames().values())  # noqa: SLF001
-    frames = chain.from_iterable(map(walk_stack, tops))
-    return any(f"{frame.f_globals.get('__name__')}.".startswith(_RUNNING) for frame, _ in frames)
+    return any(f"{frame.f_globals.get('__name__')}.".startswith(_RUNNING) for frame in _all_frames())
+
+
+def _all_frames() -> list[FrameType]:
+    """Returns the frames of all threads. Python 3.11 can crash if a thread runs while its stack is walked.
+
+    So the walk is a single call that runs no bytecode, during which the collector calls no finalizer.
+    """
+    frames = [sys._getframe()]  # noqa: SLF001
+    tops = chain.from_iterable(map(dict.values, starmap(sys._current_frames, [()])))  # noqa: SLF001
+    callers = filter(None, map(attrgetter("f_back"), frames))  # It also visits those that are appended.
+    is_locked = _walking.acquire(timeout=1)  # A fork may have left it locked.
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        frames.extend(chain(tops, callers))
+    finally:
+        if was_enabled:
+            gc.enable()
+        if is_locked:
+            _walking.release()
+    return frames
