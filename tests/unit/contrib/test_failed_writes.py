@@ -84,6 +84,20 @@ def test_a_later_write_finds_no_value_and_stays(
     assert cache.get("a") == value
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_load_after_a_failed_write_does_not_undo_a_later_deletion(node: str, is_async: bool) -> None:
+    cache, other = cache_at(node, "undone"), cache_at(node, "undone", timeout=9)
+    with open_circuit(cache):
+        cache.delete("a")
+
+    def load() -> str:
+        other.delete("a")
+        return "old"
+
+    assert (asyncio.run(cache.aget_or_set("a", load)) if is_async else cache.get_or_set("a", load)) == "old"
+    assert other.get("a") is None
+
+
 def test_conditional_writes_are_not_remembered(node: str) -> None:
     cache = cache_at(node, "conditional")
     cache.set("lock", 1)

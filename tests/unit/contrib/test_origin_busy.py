@@ -120,6 +120,14 @@ def test_the_key_of_a_failed_write_is_loaded_within_its_prefix(
     usual = cache.get_or_set(key, lambda: enclosing_loads()[0].key)
     with open_circuit(cache):
         cache.delete(key)
-    throwaway = cache.get_or_set(key, lambda: enclosing_loads()[0].key)
-    assert cache.get(key) == throwaway != usual
+
+    def load() -> str:
+        outage.undo()
+        return enclosing_loads()[0].key
+
+    with monkeypatch.context() as outage:
+        outage.setattr(failed_writes.FailedWrites, "settle", lambda *_: False)
+        throwaway = cache.get_or_set(key, load)
+    assert throwaway != usual
+    assert cache.get(key) is None
     assert str(throwaway).startswith(str(usual)[:1_000])
