@@ -1,14 +1,15 @@
-"""Says what to write instead of the OPTIONS of django-redis and of Django's Redis backend."""
+"""Checks the backend's OPTIONS, and says what to write instead of those of the Redis backends."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import replace
 from inspect import signature
 from typing import Final
 
 from django.core.exceptions import ImproperlyConfigured
 
-from cacheservice import SyncClient
+from cacheservice import NearCache, SyncClient
 
 _OWN: Final = ("namespace", "serializer", "wait", "follow_transactions", "raise_errors")
 _KNOWN: Final = frozenset([*_OWN, *signature(SyncClient).parameters]) - {"targets"}
@@ -35,11 +36,27 @@ _ADVICE: Final = {
 }
 """By the names, in lower case, of the options that it is for."""
 
+_near_caches: dict[tuple[Hashable, ...], NearCache] = {}
+"""Django creates a backend for each thread. They must agree, or each would get a client of its own."""
+
 
 def check_options(names: Iterable[str]) -> None:
     """Raises ImproperlyConfigured, with advice for each, if any of the options is not the backend's."""
     if lines := [f"\n  {name}: {_advice(name)}" for name in names if name not in _KNOWN]:
         raise ImproperlyConfigured(f"CacheServiceCache does not have these OPTIONS:{''.join(lines)}")
+
+
+def with_stored_prefixes(option: NearCache, spelling: Hashable, stored: Callable[[str], str]) -> NearCache:
+    """Converts prefixes of the site's keys into those of stored keys. `spelling` identifies `stored`."""
+    name = spelling, option.max_bytes, option.exact_only, *option.prefixes
+    if name not in _near_caches:
+        if not all(stored(f"{prefix}x").startswith(stored(prefix)) for prefix in option.prefixes):
+            raise ImproperlyConfigured(
+                "the prefixes of near_cache need a KEY_FUNCTION that puts the unchanged key last;"
+                " or give these keys a cache of their own in CACHES, with NearCache()"
+            )
+        _near_caches.setdefault(name, replace(option, prefixes=tuple(map(stored, option.prefixes))))
+    return _near_caches[name]
 
 
 def _advice(name: str) -> str:

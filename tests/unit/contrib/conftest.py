@@ -53,6 +53,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         "[namespaces.kept]\nstale_if_error_seconds = 3600\nslow_failure_seconds = 3600\n"
         "[namespaces.passing]\nmax_concurrent_loads = 1\n"
         "[namespaces.single]\nmax_concurrent_loads = 1\nlease_seconds = 600\n"
+        "[namespaces.exact]\nnear_cache = true\n"
     )
     process = NodeProcess(folder, "n1", "--config", str(settings))
     yield process.address
