@@ -16,6 +16,7 @@ from cacheservice.cli.connecting import (
     query_all_nodes,
     with_tls_flags,
 )
+from cacheservice.cli.near_caches import near_cache_gains, print_near_caches
 from cacheservice.cli.output import DEFAULT_TARGET, Json, Target, pluralize, print_json, run, split_targets
 from cacheservice.cli.status import print_problems, status_of_targets
 from cacheservice.cli.tables import build_table, console_for_tables, print_table
@@ -55,6 +56,7 @@ _NON_COUNTER_FIELDS = (
     "regions",
     "redis_refusals",
     "origins",
+    "late_holders",
 )
 """Fields of StatsResponse that `stats` omits from its table of counters."""
 _NAMESPACE_COLUMNS = (
@@ -109,6 +111,7 @@ def _print_stats(target: str, status: ClusterStatus, *, json: bool, counters: bo
                 "nodes": [_as_dict(response) for response in found],
                 "hit_ratio": _overall_hit_ratio(found),
                 "advice": [each._asdict() for each in advise(found)],
+                "near_cache_gains": near_cache_gains(found),
                 "concurrent_loads": [each._asdict() for each in concurrent_loads(found)],
                 **({"colocated": [each._asdict() for each in colocated]} if colocated else {}),
                 "silent": failures,
@@ -118,6 +121,7 @@ def _print_stats(target: str, status: ClusterStatus, *, json: bool, counters: bo
     else:
         _print_summary(found)
         _print_usage(found)
+        print_near_caches(found)
         _print_loads(found)
         _print_colocated(colocated)
         _print_regions(found)
@@ -128,17 +132,25 @@ def _print_stats(target: str, status: ClusterStatus, *, json: bool, counters: bo
     exit_if_incomplete(failures)
 
 
+def _hits_and_misses(found: Sequence[StatsResponse]) -> tuple[int, int]:
+    """Includes the reads that near caches have served."""
+    hits = sum(each.hits + each.local_hits for each in found)
+    return hits, sum(each.misses + each.local_misses for each in found)
+
+
 def _overall_hit_ratio(found: Sequence[StatsResponse]) -> float | None:
-    hits, misses = sum(response.hits for response in found), sum(response.misses for response in found)
+    hits, misses = _hits_and_misses(found)
     return hits / (hits + misses) if hits + misses else None
 
 
 def _print_summary(found: Sequence[StatsResponse]) -> None:
-    hits, misses = sum(each.hits for each in found), sum(each.misses for each in found)
+    hits, misses = _hits_and_misses(found)
     reads = f"{format_hit_ratio(hits, misses)} of {pluralize(hits + misses, 'read')}"
     used, room = sum(each.bytes for each in found) / MIB, sum(each.max_bytes for each in found) / MIB
     entries = pluralize(sum(each.entries for each in found), "entry", "entries")
     lines = {"hit ratio": f"{reads if hits + misses else 'no reads'} since the nodes started"}
+    if local := sum(each.local_hits + each.local_misses for each in found):
+        lines["near caches"] = f"served {local / (hits + misses):.1%} of those reads"
     if saved := sum(usage.saved_seconds for each in found for usage in each.namespaces):
         lines["database time saved"] = format_duration(saved)
     lines["memory"] = (

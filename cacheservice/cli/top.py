@@ -183,6 +183,7 @@ def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
         namespaces.add(response.namespaces, earlier.namespaces, seconds)
         callers.add(callers_of(response), callers_of(earlier), seconds)
         hits, misses = response.hits - earlier.hits, response.misses - earlier.misses
+        local_hits = response.local_hits - earlier.local_hits
         nodes.append(
             (
                 member.node_id,
@@ -191,7 +192,7 @@ def page(now: ClusterReport, before: ClusterReport | None, limit: int) -> Group:
                 f"{response.bytes / response.max_bytes:.0%}",
                 response.entries,
                 round((hits + misses) / seconds),
-                format_hit_ratio(hits, misses),
+                format_hit_ratio(hits + local_hits, misses + response.local_misses - earlier.local_misses),
                 _hit_ratio_change(response, 0.5),
                 _hit_ratio_change(response, 2.0),
                 round((response.sets - earlier.sets) / seconds),

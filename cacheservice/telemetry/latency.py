@@ -17,9 +17,11 @@ REPLICAS: Final = 3
 """Waiting for replicas."""
 DISK: Final = 4
 """Waiting until a write is durable on this node's disk."""
-EVENT_LOOP: Final = 5
+NEAR_CACHES: Final = 5
+"""Waiting until near caches have dropped their copies."""
+EVENT_LOOP: Final = 6
 """Time outside all waits, in which the event loop runs this call or other work."""
-REASONS: Final = ("queue", "load", "owners", "replicas", "disk", "event loop")
+REASONS: Final = ("queue", "load", "owners", "replicas", "disk", "near caches", "event loop")
 """The names of the wait reasons, indexed by the constants QUEUE to EVENT_LOOP."""
 
 

@@ -394,6 +394,9 @@ class StatsResponse(_message.Message):
     REDIS_REFUSALS_FIELD_NUMBER: _builtins.int
     ORIGINS_FIELD_NUMBER: _builtins.int
     HTTP_ADDRESS_FIELD_NUMBER: _builtins.int
+    LOCAL_HITS_FIELD_NUMBER: _builtins.int
+    LOCAL_MISSES_FIELD_NUMBER: _builtins.int
+    LATE_HOLDERS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node."""
     uptime_seconds: _builtins.float
@@ -458,6 +461,10 @@ class StatsResponse(_message.Message):
     """Time until the last of them ends; 0 if there is none."""
     http_address: _builtins.str
     """HOST:PORT of this node's status page; empty if it has none, or if the system has chosen its port."""
+    local_hits: _builtins.int
+    """Reads that near caches have served with a value or a negative entry from this node. `hits` does not have them."""
+    local_misses: _builtins.int
+    """Reads of missing keys that near caches have served. `misses` does not have them."""
     @_builtins.property
     def evictions_by_namespace(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Those of them that had not expired, by namespace. Namespaces without settings of their own are summed up as
@@ -500,6 +507,10 @@ class StatsResponse(_message.Message):
     @_builtins.property
     def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___OriginLoads]:
         """The loads of the keys whose primary is this node, by origin."""
+
+    @_builtins.property
+    def late_holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___LateHolder]:
+        """Up to ten connected near caches that have delayed writes, those with the most delay first."""
 
     def __init__(
         self,
@@ -544,14 +555,51 @@ class StatsResponse(_message.Message):
         redis_refusals: _abc.Iterable[Global___RedisRefusal] | None = ...,
         origins: _abc.Iterable[Global___OriginLoads] | None = ...,
         http_address: _builtins.str = ...,
+        local_hits: _builtins.int = ...,
+        local_misses: _builtins.int = ...,
+        late_holders: _abc.Iterable[Global___LateHolder] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "evictions_by_namespace", b"evictions_by_namespace", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "http_address", b"http_address", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "origins", b"origins", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "callers", b"callers", "databases", b"databases", "deletes", b"deletes", "early_refreshes", b"early_refreshes", "entries", b"entries", "evictions", b"evictions", "evictions_by_namespace", b"evictions_by_namespace", "expirations", b"expirations", "failovers", b"failovers", "fills_refused", b"fills_refused", "flush_remaining_seconds", b"flush_remaining_seconds", "flushes", b"flushes", "forwarded", b"forwarded", "handed_off", b"handed_off", "hints", b"hints", "hits", b"hits", "http_address", b"http_address", "late_holders", b"late_holders", "leases_granted", b"leases_granted", "left_to_hand_off", b"left_to_hand_off", "let_go", b"let_go", "loads_delayed", b"loads_delayed", "loads_failed", b"loads_failed", "local_hits", b"local_hits", "local_misses", b"local_misses", "max_bytes", b"max_bytes", "misses", b"misses", "namespaces", b"namespaces", "node_id", b"node_id", "origins", b"origins", "parts", b"parts", "policy", b"policy", "redis_refusals", b"redis_refusals", "refused", b"refused", "regions", b"regions", "replication_failures", b"replication_failures", "sets", b"sets", "slow_calls", b"slow_calls", "tombstones", b"tombstones", "too_far_ahead", b"too_far_ahead", "uptime_seconds", b"uptime_seconds", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatsResponse: _TypeAlias = StatsResponse  # noqa: Y015
+
+@_typing.final
+class LateHolder(_message.Message):
+    """A client whose near cache has held writes up for ten milliseconds or more, since it connected to the node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOLDER_FIELD_NUMBER: _builtins.int
+    DELAYED_WRITES_FIELD_NUMBER: _builtins.int
+    DELAY_SECONDS_FIELD_NUMBER: _builtins.int
+    SUSPENDED_SECONDS_FIELD_NUMBER: _builtins.int
+    holder: _builtins.str
+    """The calling application, as in CallerUsage, and what the client says of its host and process."""
+    delayed_writes: _builtins.int
+    """Writes and invalidations that have waited so long for it."""
+    delay_seconds: _builtins.float
+    """The sum of their waits."""
+    suspended_seconds: _builtins.float
+    """Time for which it gets no exact copies, because it was late again and again; 0 if it gets them."""
+    def __init__(
+        self,
+        *,
+        holder: _builtins.str = ...,
+        delayed_writes: _builtins.int = ...,
+        delay_seconds: _builtins.float = ...,
+        suspended_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay_seconds", b"delay_seconds", "delayed_writes", b"delayed_writes", "holder", b"holder", "suspended_seconds", b"suspended_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LateHolder: _TypeAlias = LateHolder  # noqa: Y015
 
 @_typing.final
 class OriginLoads(_message.Message):
@@ -863,6 +911,8 @@ class NamespaceUsage(_message.Message):
     MISS_CAUSES_FIELD_NUMBER: _builtins.int
     EXPIRED_FIELD_NUMBER: _builtins.int
     VERIFIED_FIELD_NUMBER: _builtins.int
+    LOCAL_HITS_FIELD_NUMBER: _builtins.int
+    NEAR_CACHE_GAIN_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace; empty for keys without one."""
     entries: _builtins.int
@@ -871,7 +921,7 @@ class NamespaceUsage(_message.Message):
     """Memory used by the entries in bytes, including keys and overhead."""
     hits: _builtins.int
     """Reads of keys that the node owns which found a fresh, stale or negative entry, since the node started. This and
-    the following fields are estimates above 1,000 operations per second.
+    the following fields are estimates above 1,000 operations per second, and include the reads of near caches.
     """
     misses: _builtins.int
     """Reads that found no entry."""
@@ -879,6 +929,12 @@ class NamespaceUsage(_message.Message):
     """Load time that the hits saved, in seconds, according to SetRequest.load_seconds."""
     saved_bytes: _builtins.int
     """Bytes saved by compression."""
+    local_hits: _builtins.int
+    """Those of `hits` that near caches have served."""
+    near_cache_gain: _builtins.float
+    """The present reads per second that the setting near_cache could take off this node: those of keys that are read
+    at least once a second. 0 if it has the setting or cannot have it, or has fewer than ten reads for each write.
+    """
     @_builtins.property
     def miss_causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissCount]:
         """The misses by cause, without causes that have none. The latest few may not be counted yet."""
@@ -904,10 +960,12 @@ class NamespaceUsage(_message.Message):
         miss_causes: _abc.Iterable[Global___MissCount] | None = ...,
         expired: Global___ExpiredMisses | None = ...,
         verified: Global___VerifiedHits | None = ...,
+        local_hits: _builtins.int = ...,
+        near_cache_gain: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "expired", b"expired", "hits", b"hits", "miss_causes", b"miss_causes", "misses", b"misses", "namespace", b"namespace", "saved_bytes", b"saved_bytes", "saved_seconds", b"saved_seconds", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "expired", b"expired", "hits", b"hits", "local_hits", b"local_hits", "miss_causes", b"miss_causes", "misses", b"misses", "namespace", b"namespace", "near_cache_gain", b"near_cache_gain", "saved_bytes", b"saved_bytes", "saved_seconds", b"saved_seconds", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1110,8 +1168,8 @@ class TimeSpent(_message.Message):
     SECONDS_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
     """One of: "queue" (before the node started the call), "load" (waiting for another caller's load), "owners"
-    (waiting for forwarded operations), "replicas" (waiting for replication), "disk" (waiting for the journal), or
-    "event loop" (processing this and other calls).
+    (waiting for forwarded operations), "replicas" (waiting for replication), "disk" (waiting for the journal),
+    "near caches" (waiting until they have dropped their copies), or "event loop" (processing this and other calls).
     """
     seconds: _builtins.float
     """Duration in seconds."""

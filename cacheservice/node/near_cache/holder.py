@@ -17,6 +17,8 @@ MAX_UNSENT_BYTES: Final = 512 << 10
 """Size of the recalled keys that may wait for one holder. Beyond it, the holder must drop all its copies."""
 KEY_BYTES: Final = 64
 """Approximate size of a key that waits, without its text."""
+LATE_MS: Final = 10
+"""From this wait on, a write counts as delayed by a holder."""
 MAX_LAPSES: Final = 5
 SUSPENSION_MS: Final = 60_000
 """A holder that lets writes wait out MAX_LAPSES leases within this time gets no exact copies for as long."""
@@ -54,6 +56,7 @@ class Holder:
         """Callbacks, each of which is called once."""
         self.lapses = 0
         """Number of its leases that writes have had to wait out."""
+        self.delayed_writes = self.delay_ms = 0
         self.suspended_until = 0
         self._budget = budget
         self._send = send
@@ -129,6 +132,12 @@ class Holder:
     def is_gone(self, now: int) -> bool:
         """Whether no recall can concern it any more."""
         return not self.is_connected and now >= self.exact_until
+
+    def delayed(self, wait_ms: int) -> None:
+        """Takes note that a write has waited so long for its confirmation."""
+        if wait_ms >= LATE_MS:
+            self.delayed_writes += 1
+            self.delay_ms += wait_ms
 
     def lapsed(self, at: int) -> bool:
         """Counts a lease that ended `at` that time while a write waited. Returns whether that suspends it."""

@@ -54,6 +54,8 @@ class NearCaches(RecallBarrier):
         """Number of writes and invalidations that have had to wait."""
         self.lapses = 0
         """Number of leases that they have had to wait out."""
+        self.local_hits = self.local_misses = 0
+        """Number of reads that copies have served."""
         self._shard = shard
         self._namespaces = shard.namespaces
         self._clock = clock
@@ -121,6 +123,8 @@ class NearCaches(RecallBarrier):
         may_verify = shard.verifier.is_on
         for key, reads, is_missing in uses:
             count_local_reads(shard, key, reads, is_missing, now)
+            self.local_misses += reads if is_missing else 0
+            self.local_hits += 0 if is_missing else reads
             if may_verify and not is_missing and shard.verifier.wants_next_hit(key, reads):
                 self.table.recall_from(key, holder)
                 may_verify = False

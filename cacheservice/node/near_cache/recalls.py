@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 
 from cacheservice.clock import Clock
 from cacheservice.node.near_cache.holder import Holder
+from cacheservice.telemetry.latency import CALL_WAITS, NEAR_CACHES
 from cacheservice.util.eager_future import EagerFuture
 
 
@@ -80,18 +81,23 @@ class Wait:
         self._on_lapse = on_lapse
         self._callback: Callable[[], None] = self._advance
         self._timer: asyncio.TimerHandle | None = None
-        self._due = 0
+        self._due = self._followed_since = clock.now_ms()
+        self._call = CALL_WAITS.get()
+        if self._call is not None:
+            self._call.begin(NEAR_CACHES)
         self._advance()
 
     def _advance(self) -> None:
         now, recalls = self._clock.now_ms(), self._recalls
-        self._stop_following()
+        self._stop_following(now)
         while recalls and not recalls[-1].is_open(now):
             recall = recalls.pop()
             if not recall.is_confirmed():
                 self._on_lapse(recall, now - self._due)
         until = max(self._not_before, recalls[-1].until if recalls else 0)
         if now >= min(until, self._give_up_at):
+            if self._call is not None:
+                self._call.end(NEAR_CACHES)
             if not self.done.done():
                 self.done.future.set_result(now >= until)
             return
@@ -100,11 +106,14 @@ class Wait:
         self._due = min(until, self._give_up_at)
         self._timer = asyncio.get_running_loop().call_later((self._due - now) / 1_000, self._callback)
 
-    def _stop_following(self) -> None:
+    def _stop_following(self, now: int) -> None:
         if self._timer is not None:
             self._timer.cancel()
         if self._recalls:
-            self._recalls[-1].holder.on_confirmation.pop(self._callback, None)
+            holder = self._recalls[-1].holder
+            holder.on_confirmation.pop(self._callback, None)
+            holder.delayed(min(now, self._due) - self._followed_since)
+        self._followed_since = now
 
 
 def _open_among(recalls: list[Recall], now: int) -> list[Recall]:

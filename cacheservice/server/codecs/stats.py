@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from heapq import nlargest
+from operator import attrgetter
+from typing import Final
+
 from cacheservice.node.loading.loading import OriginFigures
 from cacheservice.node.misses.causes import MissCounts
 from cacheservice.node.misses.removals import MissCause
+from cacheservice.node.near_cache.holder import Holder
 from cacheservice.node.verification.verifier import Verdict, VerifiedHits
 from cacheservice.store import FACTORS, Store
 from cacheservice.v1 import admin_pb2 as pb
+
+MAX_LATE_HOLDERS: Final = 10
 
 
 def store_part(namespace: str, store: Store) -> pb.StorePart:
@@ -69,4 +77,17 @@ def origin_loads(origins: list[OriginFigures]) -> list[pb.OriginLoads]:
             max_concurrent_loads=origin.max_concurrent_loads,
         )
         for origin in origins
+    ]
+
+
+def late_holders(holders: Iterable[Holder], now: int) -> list[pb.LateHolder]:
+    late = nlargest(MAX_LATE_HOLDERS, (each for each in holders if each.delay_ms), key=attrgetter("delay_ms"))
+    return [
+        pb.LateHolder(
+            holder=each.name,
+            delayed_writes=each.delayed_writes,
+            delay_seconds=each.delay_ms / 1_000,
+            suspended_seconds=max(0, each.suspended_until - now) / 1_000,
+        )
+        for each in late
     ]

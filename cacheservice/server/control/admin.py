@@ -12,6 +12,7 @@ from cacheservice.errors import ClusterIdMismatch, FailedPrecondition, InvalidAr
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.invalidation.emptying import Emptying
 from cacheservice.node.invalidation.sweeps import NamespaceSize
+from cacheservice.node.near_cache.gains import gains
 from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import TrafficCounters
 from cacheservice.node.tombstones.tombstones import RangeKind
@@ -143,6 +144,9 @@ class AdminServicer:
             regions=self._regions(),
             redis_refusals=self._refusals(),
             origins=stats_codec.origin_loads(loads.origins),
+            local_hits=self._node.near_caches.local_hits,
+            local_misses=self._node.near_caches.local_misses,
+            late_holders=stats_codec.late_holders(self._node.near_caches.holders, self._clock.now_ms()),
             flushes=len(flushing_ms),
             flush_remaining_seconds=max(flushing_ms, default=0) / 1_000,
         )
@@ -239,6 +243,8 @@ def _http_address(settings: Settings) -> str:
 async def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb.NamespaceUsage]:
     """Joins the sizes of namespaces with their read counters. A namespace may have only one of the two."""
     await node.scheduler.pause("statistics")
+    gained = gains(node.shard)
+    await node.scheduler.pause("statistics")
     rows, traffic = [], node.shard.traffic()
     for name in dict.fromkeys((*usage, *(name for name, counters in traffic.items() if any(counters.reads)))):
         await node.scheduler.pause("statistics")
@@ -253,6 +259,8 @@ async def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb
                 hits=counters.hits,
                 misses=counters.misses,
                 saved_seconds=counters.saved_ms / 1_000,
+                local_hits=counters.local_hits,
+                near_cache_gain=gained.get(name, 0),
             )
         )
         if misses := node.misses.by_namespace.get(name):

@@ -112,6 +112,7 @@ class NodeMetrics:
         for add in (
             self._traffic,
             partial(_sizes, _without_hidden(usage, self._settings)),
+            self._near_caches,
             self._explanations,
             self._callers,
             self._store,
@@ -148,7 +149,7 @@ class NodeMetrics:
             "cacheservice.reads",
             "{read}",
             "Reads of entries that this node owns, by outcome: hit, stale, absent (known to have no value) "
-            "or miss. Equal reads that share a row count once.",
+            "or miss. Equal reads that share a row count once, and those that near caches serve not at all.",
             _reads_by(NAMESPACE, by_namespace),
         )
         series.counter(
@@ -179,6 +180,39 @@ class NodeMetrics:
             "s",
             "Load time saved by cache hits, by calling application.",
             _saved_by(CALLER_LABEL, by_caller),
+        )
+
+    def _near_caches(self, series: Series) -> None:
+        shard, near_caches = self._node.shard, self._node.near_caches
+        series.counter(
+            "cacheservice.local_reads",
+            "{read}",
+            "Reads that near caches have served, by outcome: local_hit, or local_miss for a missing key.",
+            _local_reads_by(NAMESPACE, shard.traffic()),
+        )
+        series.counter(
+            "cacheservice.caller.local_reads",
+            "{read}",
+            "Reads that near caches have served, by calling application and outcome.",
+            _local_reads_by(CALLER_LABEL, shard.traffic_by_caller()),
+        )
+        series.gauge(
+            "cacheservice.near_cache.holders",
+            "{client}",
+            "Clients whose near cache is connected to this node.",
+            len(near_caches.holders),
+        )
+        series.counter(
+            "cacheservice.near_cache.waits",
+            "{write}",
+            "Writes and invalidations that have waited for near caches to drop their copies.",
+            near_caches.waits,
+        )
+        series.counter(
+            "cacheservice.near_cache.lapses",
+            "{lease}",
+            "Leases that writes have waited out, because a connected near cache did not respond.",
+            near_caches.lapses,
         )
 
     def _explanations(self, series: Series) -> None:
@@ -816,6 +850,15 @@ def _reads_by(label: str, traffic: Mapping[str, TrafficCounters]) -> LabelledVal
         (((label, name), ("cacheservice.outcome", outcome.name.lower())), counters.reads[outcome])
         for name, counters in list(traffic.items())
         for outcome in GetOutcome
+    )
+
+
+def _local_reads_by(label: str, traffic: Mapping[str, TrafficCounters]) -> LabelledValues:
+    """The outcomes differ from those of `_reads_by`, so that PromQL's `or` can join the two."""
+    return (
+        (((label, name), ("cacheservice.outcome", outcome)), count)
+        for name, counters in list(traffic.items())
+        for outcome, count in (("local_hit", counters.local_hits), ("local_miss", counters.local_misses))
     )
 
 

@@ -24,6 +24,7 @@ def test_a_call_that_waits_for_nothing_spends_its_time_here() -> None:
         "owners": 0,
         "replicas": 0,
         "disk": 0,
+        "near caches": 0,
         "event loop": 2,
     }
 
