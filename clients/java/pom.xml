@@ -12,7 +12,7 @@
     <!-- Generated code needs a runtime that is at least as new as its generator, so these are the oldest supported. -->
     <protoc.version>3.25.5</protoc.version>
     <protoc-gen-grpc.version>1.68.1</protoc-gen-grpc.version>
-    <!-- For an application that chooses none. This protobuf is the one that this gRPC asks for. -->
+    <!-- For an application that chooses none. Classes that are compiled against protobuf 4 would not load on 3. -->
     <grpc.version>1.84.1</grpc.version>
     <protobuf.version>3.25.9</protobuf.version>
     <opentelemetry.version>1.68.0</opentelemetry.version>
@@ -21,6 +21,14 @@
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
   </properties>
+  <profiles>
+    <profile>
+      <id>oldest</id>
+      <modules>
+        <module>oldest</module>
+      </modules>
+    </profile>
+  </profiles>
   <build>
     <pluginManagement>
       <plugins>

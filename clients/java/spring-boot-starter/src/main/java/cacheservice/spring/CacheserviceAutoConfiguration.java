@@ -16,9 +16,12 @@ import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanFactoryPostProcessor;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.beans.factory.support.BeanDefinitionRegistryPostProcessor;
+import org.springframework.beans.factory.support.RootBeanDefinition;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
 import org.springframework.boot.autoconfigure.ssl.SslProperties;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
@@ -46,6 +49,8 @@ import org.springframework.web.bind.annotation.ExceptionHandler;
 @Conditional(CacheserviceAutoConfiguration.HasAddresses.class)
 @EnableConfigurationProperties(CacheserviceProperties.class)
 public final class CacheserviceAutoConfiguration {
+  private static final String JCACHE = "javax.cache.Caching";
+
   @Bean
   @Lazy
   @ConditionalOnMissingBean
@@ -68,8 +73,31 @@ public final class CacheserviceAutoConfiguration {
   @Bean
   @Conditional(HasNoCacheType.class)
   @ConditionalOnMissingBean(value = CacheManager.class, name = "cacheResolver")
+  @ConditionalOnMissingClass(JCACHE)
   CacheserviceCacheManager cacheManager(CacheClient client, CacheserviceProperties properties, ApplicationContext context) {
     return new CacheserviceCacheManager(client, properties, context);
+  }
+
+  /**
+   * Spring Boot makes JCache's manager, which Hibernate may need, only if it finds no CacheManager of Spring's. So ours
+   * is registered afterwards, as the primary one.
+   */
+  @Bean
+  @Conditional(HasNoCacheType.class)
+  @ConditionalOnMissingBean(value = CacheManager.class, name = "cacheResolver")
+  @ConditionalOnClass(name = JCACHE)
+  static BeanDefinitionRegistryPostProcessor cacheserviceManagerBesideJCache() {
+    return registry -> {
+      var manager = new RootBeanDefinition(CacheserviceCacheManager.class);
+      manager.setAutowireMode(RootBeanDefinition.AUTOWIRE_CONSTRUCTOR);
+      manager.setPrimary(true);
+      if (registry.containsBeanDefinition("cacheManager")) { // Annotations may name it, so the name must be ours.
+        var replaced = registry.getBeanDefinition("cacheManager");
+        registry.removeBeanDefinition("cacheManager");
+        registry.registerBeanDefinition("detectedCacheManager", replaced);
+      }
+      registry.registerBeanDefinition("cacheManager", manager);
+    };
   }
 
   /**

@@ -19,6 +19,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.LongAdder;
+import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
@@ -96,9 +97,11 @@ final class CacheserviceCache implements Cache {
   @Override
   @SuppressWarnings("unchecked")
   public <T> T get(Object key, Callable<T> loader) {
-    var load = Load.of(this, spell(key), ResolvableType.NONE, value -> true, transaction());
+    String spelled = spell(key);
+    BooleanSupplier isKept = DecoratedCall.loads(this, spelled);
     try {
-      return (T) load.get(loader);
+      if (isKept == null) return loader.call();
+      return (T) Load.of(this, spelled, ResolvableType.NONE, value -> isKept.getAsBoolean(), transaction()).get(loader);
     } catch (Exception error) {
       // After any other exception, a CacheErrorHandler could have Spring run a load that was refused.
       throw new ValueRetrievalException(key, loader, error);
@@ -144,7 +147,8 @@ final class CacheserviceCache implements Cache {
 
   @Override
   public ValueWrapper get(Object key) {
-    return lookup(spell(key), ResolvableType.NONE, transaction()).join();
+    String spelled = spell(key);
+    return lookup(spelled, ResolvableType.NONE, transaction(), !DecoratedCall.reads(this, spelled)).join();
   }
 
   @Override
@@ -168,6 +172,10 @@ final class CacheserviceCache implements Cache {
 
   /** A stale entry is a miss, because this caller would not refresh it. */
   CompletableFuture<ValueWrapper> lookup(String key, ResolvableType type, Transaction transaction) {
+    return lookup(key, type, transaction, true);
+  }
+
+  private CompletableFuture<ValueWrapper> lookup(String key, ResolvableType type, Transaction transaction, boolean countsMiss) {
     if (isChanged(key, transaction) || evictions.covers(key, prefix())) return CompletableFuture.completedFuture(null);
     return client
         .lookupAsync(key, format.codec(type))
@@ -175,7 +183,7 @@ final class CacheserviceCache implements Cache {
             (found, error) -> {
               if (error != null) warn("could not be read", unwrap(error));
               boolean isHit = error == null && found.isPresent() && !found.get().isStale();
-              (isHit ? hits : misses).increment();
+              if (isHit || countsMiss) (isHit ? hits : misses).increment();
               return isHit ? new SimpleValueWrapper(found.get().value()) : null;
             });
   }

@@ -1,5 +1,6 @@
 package cacheservice.spring;
 
+import cacheservice.CacheClient;
 import java.lang.reflect.Method;
 import java.util.ArrayList;
 import java.util.Collection;
@@ -99,6 +100,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
         && !KotlinDetector.isSuspendingFunction(method)) {
       var call = new Operation(getCacheOperationMetadata(operation, method, targetClass), arguments, target);
       if (call.onlyCache() != null) return call.load(invoker, valueType(method, targetClass));
+      if (!operation.isSync() && !isAsync(method.getReturnType()) && call.hasOnlyDecorator()) return call.loadDecorated(invoker);
     }
     return new SpringsCall(method).execute(invoker, target, method, arguments);
   }
@@ -174,14 +176,41 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       return getCaches().size() == 1 && getCaches().iterator().next() instanceof CacheserviceCache ours ? ours : null;
     }
 
-    @SuppressWarnings("unchecked")
-    Object load(CacheOperationInvoker invoker, ResolvableType type) {
+    boolean hasOnlyDecorator() {
+      try {
+        return getCaches().size() == 1 && getCaches().iterator().next().getNativeCache() instanceof CacheClient;
+      } catch (UnsupportedOperationException hasNoNativeCache) {
+        return false;
+      }
+    }
+
+    Object loadDecorated(CacheOperationInvoker invoker) {
       if (!isConditionPassing(null)) return invoker.invoke();
+      Object key = key();
+      if (isTaken(key)) return invoker.invoke();
+      Cache cache = getCaches().iterator().next();
+      Object value = wrapping(() -> new DecoratedCall(cache, key, this::canPutToCache)
+          .get(() -> doGet(cache, key), () -> ObjectUtils.unwrapOptional(proceed(invoker)), loaded -> doPut(cache, key, loaded)));
+      return asDeclared(value);
+    }
+
+    private Object asDeclared(Object value) {
+      return getMethod().getReturnType() == Optional.class && !(value instanceof Optional) ? Optional.ofNullable(value) : value;
+    }
+
+    private Object key() {
       Object generated = generateKey(null);
       if (generated == null) {
         throw new IllegalArgumentException(
             "the key of " + getOperation() + " is null. If it names a parameter, compile with -parameters");
       }
+      return generated;
+    }
+
+    @SuppressWarnings("unchecked")
+    Object load(CacheOperationInvoker invoker, ResolvableType type) {
+      if (!isConditionPassing(null)) return invoker.invoke();
+      Object generated = key();
       CacheserviceCache cache = onlyCache();
       String key = cache.spell(generated);
       Function<Transaction, Load> load =
@@ -205,7 +234,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
         });
       }
       Object value = wrapping(() -> load.apply(cache.transaction()).get(() -> ObjectUtils.unwrapOptional(proceed(invoker))));
-      return declared == Optional.class && !(value instanceof Optional) ? Optional.ofNullable(value) : value;
+      return asDeclared(value);
     }
 
     private boolean isTaken(Object key) {
