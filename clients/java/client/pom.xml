@@ -89,6 +89,7 @@
             <configuration>
               <protoSourceRoot>${project.basedir}/../../../proto</protoSourceRoot>
               <includes>
+                <include>cacheservice/driver/v1/driver.proto</include>
                 <include>cacheservice/v1/cache.proto</include>
                 <include>cacheservice/v1/cluster.proto</include>
                 <include>cacheservice/v1/collections.proto</include>

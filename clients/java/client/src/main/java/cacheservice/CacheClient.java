@@ -8,6 +8,7 @@ import cacheservice.CacheServiceException.*;
 import cacheservice.Nodes.Kind;
 import cacheservice.v1.*;
 import io.grpc.*;
+import io.opentelemetry.api.OpenTelemetry;
 import java.io.File;
 import java.io.IOException;
 import java.io.UncheckedIOException;
@@ -24,15 +25,16 @@ import java.util.function.*;
  * executed, so that it never undoes a later one. Futures are completed in the client's own threads, which may block.
  */
 public final class CacheClient implements AutoCloseable {
-  private static final int BATCH_ROWS = 1_000, BATCH_BYTES = 100_000;
-
   final Nodes nodes;
+  final NearReads near;
   final LocalLoads localLoads;
   final LateLoads lateLoads = new LateLoads();
   final Set<Claim<?>> leases = ConcurrentHashMap.newKeySet();
   final long maxWait;
   final int compressAbove;
   final ErrorKinds errorKinds;
+  private final Channel channel;
+  private final Runnable endMetrics;
 
   /** @param addresses of any nodes, as {@code host:port}. A name may stand for many. */
   public static Builder builder(String... addresses) { return builder(List.of(addresses)); }
@@ -46,6 +48,8 @@ public final class CacheClient implements AutoCloseable {
     private String token, serverName;
     private Duration timeout = Duration.ofSeconds(2), maxWait = Duration.ofSeconds(60);
     private int maxLoadsInOutage = 16, compressAbove = Integer.MAX_VALUE;
+    private NearCache nearCache = NearCache.EXACT_ONLY;
+    private OpenTelemetry telemetry;
 
     private Builder(Collection<String> addresses) { this.addresses = List.copyOf(addresses); }
 
@@ -100,6 +104,18 @@ public final class CacheClient implements AutoCloseable {
       return this;
     }
 
+    /** Which copies the client keeps in this process; by default those that namespaces ask for. */
+    public Builder nearCache(NearCache nearCache) {
+      this.nearCache = Objects.requireNonNull(nearCache);
+      return this;
+    }
+
+    /** Reports the {@link #nearCacheStats} as {@code cacheservice.client.near_cache.hits}, {@code .copies} and {@code .size}. */
+    public Builder metrics(OpenTelemetry telemetry) {
+      this.telemetry = Objects.requireNonNull(telemetry);
+      return this;
+    }
+
     /** Adds a classifier of loaders' errors. Earlier ones take precedence, and {@link ErrorClassifier#standard} is last. */
     public Builder classifier(ErrorClassifier classifier) {
       classifiers.add(Objects.requireNonNull(classifier));
@@ -132,7 +148,10 @@ public final class CacheClient implements AutoCloseable {
   private CacheClient(Builder builder) {
     var headers = new Metadata();
     if (builder.token != null) headers.put(Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER), "Bearer " + builder.token);
-    nodes = new Nodes(builder.addresses, builder.credentials, builder.serverName, headers, builder.timeout.toNanos());
+    nodes = new Nodes(builder.addresses, builder.credentials, builder.serverName, headers, builder.timeout.toNanos(), builder.nearCache);
+    near = new NearReads(nodes);
+    channel = ClientInterceptors.intercept(nodes.router, nodes.ownWrites);
+    endMetrics = builder.telemetry == null ? () -> {} : NearCacheMetrics.observe(builder.telemetry, builder.addresses.get(0), nodes.holder);
     localLoads = new LocalLoads(builder.maxLoadsInOutage);
     maxWait = builder.maxWait.toNanos();
     compressAbove = builder.compressAbove;
@@ -149,6 +168,8 @@ public final class CacheClient implements AutoCloseable {
    * @throws LoadFailed if the load is refused
    */
   public <T, E extends Exception> T getOrLoad(String key, EntryOptions<T> options, ValueLoader<T, E> loader) throws E {
+    var copy = copyForLoad(key, options);
+    if (copy != null) return copy.value();
     var claim = claim(key, options);
     if (!claim.mustLoad()) return claim.value();
     var context = claim.context();
@@ -169,6 +190,8 @@ public final class CacheClient implements AutoCloseable {
 
   /** Calls the loader in one of the client's threads. Cancelling the result ends a wait, but no load that has begun. */
   public <T> CompletableFuture<T> getOrLoadAsync(String key, EntryOptions<T> options, Callable<? extends CompletionStage<T>> loader) {
+    var copy = copyForLoad(key, options);
+    if (copy != null) return completedFuture(copy.value());
     var context = Context.current();
     var claimed = claimAsync(key, options);
     var result = inContext(context, claimed.thenComposeAsync(claim -> {
@@ -198,16 +221,32 @@ public final class CacheClient implements AutoCloseable {
     return new Claiming<>(this, key + "#" + UUID.randomUUID(), options.unless(value -> true)).start();
   }
 
+  private <T> Cached<T> copyForLoad(String key, EntryOptions<T> options) {
+    return KeyTemplates.isContested(key) ? null : near.get(key, options.codec, true);
+  }
+
   // Reading
 
   /** Returns null for a miss, a cached absence or an undecodable value. */
-  public <T> T get(String key, ValueCodec<T> codec) { return await(getAsync(key, codec)); }
-
-  public <T> CompletableFuture<T> getAsync(String key, ValueCodec<T> codec) {
-    return inContext(Context.current(), read(key, isInLoader()).thenApply(entry -> valueOf(key, entry, codec)));
+  public <T> T get(String key, ValueCodec<T> codec) {
+    var copy = near.get(key, codec, false);
+    return copy != null ? copy.value() : await(getAsync(key, codec));
   }
 
-  /** Is empty for a miss, and fails with {@link UndecodableValue} for a value that the codec refuses. */
+  public <T> CompletableFuture<T> getAsync(String key, ValueCodec<T> codec) {
+    return inContext(Context.current(), near.read(Nodes.checked(key), codec, false).thenCompose(copy ->
+        copy != null ? completedFuture(copy.value()) : read(key, isInLoader()).thenApply(entry -> valueOf(key, entry, codec))));
+  }
+
+  /** Like {@link #lookup}, but the near cache may serve it. */
+  public <T> Optional<Cached<T>> find(String key, ValueCodec<T> codec) { return await(findAsync(key, codec)); }
+
+  public <T> CompletableFuture<Optional<Cached<T>>> findAsync(String key, ValueCodec<T> codec) {
+    return inContext(Context.current(), near.read(Nodes.checked(key), codec, false).thenCompose(copy ->
+        copy == null ? lookupAsync(key, codec) : completedFuture(copy == NearReads.MISS ? Optional.empty() : Optional.of(copy))));
+  }
+
+  /** Always asks a node. Is empty for a miss, and fails with {@link UndecodableValue} for a value that the codec refuses. */
   public <T> Optional<Cached<T>> lookup(String key, ValueCodec<T> codec) { return await(lookupAsync(key, codec)); }
 
   public <T> CompletableFuture<Optional<Cached<T>>> lookupAsync(String key, ValueCodec<T> codec) {
@@ -219,9 +258,22 @@ public final class CacheClient implements AutoCloseable {
   public <T> Map<String, T> getAll(Collection<String> keys, ValueCodec<T> codec) { return await(getAllAsync(keys, codec)); }
 
   public <T> CompletableFuture<Map<String, T>> getAllAsync(Collection<String> keys, ValueCodec<T> codec) {
-    var found = new LinkedHashMap<String, T>();
+    var all = keys.stream().map(Nodes::checked).toList();
+    return inContext(Context.current(), near.ask(all, false).thenCompose(unused -> {
+      var found = new LinkedHashMap<String, T>();
+      var rest = new ArrayList<String>();
+      for (var key : all) {
+        var copy = near.get(key, codec, false);
+        if (copy == null) rest.add(key);
+        if (copy == null || copy.value() != null) found.put(key, copy == null ? null : copy.value()); // Null keeps its place.
+      }
+      return readInto(found, rest, codec).thenApply(count -> found);
+    }));
+  }
+
+  private <T> CompletableFuture<Long> readInto(Map<String, T> found, List<String> keys, ValueCodec<T> codec) {
     boolean inLoader = isInLoader();
-    return inContext(Context.current(), inBatches(keys, key -> 3 * Nodes.checked(key).length(), batch -> {
+    return new Batches<String>(key -> 3 * key.length(), batch -> {
       var request = BatchGetRequest.newBuilder().addAllKeys(batch).setInLoader(inLoader).build();
       return read(getBatchGetMethod(), request).thenCompose(response -> {
         CompletableFuture<Long> done = completedFuture(0L);
@@ -235,7 +287,7 @@ public final class CacheClient implements AutoCloseable {
         }
         return done;
       });
-    }).thenApply(unused -> found));
+    }).inOrder(keys);
   }
 
   // Writing
@@ -264,7 +316,7 @@ public final class CacheClient implements AutoCloseable {
   public <T> CompletableFuture<Void> setAllAsync(Map<String, T> values, EntryOptions<T> options) {
     var requests = values.entrySet().stream().map(each -> options.request(each.getKey(), each.getValue(), compressAbove).build()).toList();
     values.keySet().forEach(localLoads.running::remove);
-    return written(inBatches(requests, SetRequest::getSerializedSize, batch -> {
+    return written(new Batches<SetRequest>(SetRequest::getSerializedSize, batch -> {
       if (batch.size() == 1) return set(batch.get(0).toBuilder()).thenApply(response -> 0L);
       return nodes.call(getBatchSetMethod(), Kind.WRITE, nodes.timeout, attempt -> {
         var request = BatchSetRequest.newBuilder();
@@ -273,7 +325,7 @@ public final class CacheClient implements AutoCloseable {
         }
         return request.build();
       }, response -> response.getResultsList().stream().filter(SetResult::hasError).map(SetResult::getError).toList()).thenApply(response -> 0L);
-    }).thenApply(unused -> null));
+    }).apart(requests, request -> waitingNamespace(request.getKey())).thenApply(unused -> null));
   }
 
   /** Returns whether there was an entry. A load that is running will not be stored. */
@@ -289,10 +341,11 @@ public final class CacheClient implements AutoCloseable {
 
   public CompletableFuture<Long> deleteAllAsync(Collection<String> keys) {
     keys.forEach(localLoads.running::remove);
-    return written(inBatches(keys, key -> 3 * Nodes.checked(key).length(), batch -> nodes.call(
+    return written(new Batches<String>(key -> 3 * key.length(), batch -> nodes.call(
         getBatchDeleteMethod(), Kind.REMOVAL, nodes.timeout, attempt -> BatchDeleteRequest.newBuilder().addAllKeys(batch).build(),
         response -> response.getResultsList().stream().filter(DeleteResult::hasError).map(DeleteResult::getError).toList())
-        .thenApply(response -> response.getResultsList().stream().filter(row -> isDeleted(row.getResponse())).count())));
+        .thenApply(response -> response.getResultsList().stream().filter(row -> isDeleted(row.getResponse())).count()))
+        .apart(keys, key -> waitingNamespace(Nodes.checked(key))));
   }
 
   /** Removes the entries with any of up to 1,000 tags on all nodes, and returns their number. */
@@ -314,19 +367,26 @@ public final class CacheClient implements AutoCloseable {
   /** False while no node responds. Reads then fail at once, and loads run without waiting for the cache. */
   public boolean isAvailable() { return !nodes.isDown(); }
 
+  public NearCache.Stats nearCacheStats() { return nodes.holder.stats(); }
+
   /** The routed channel, for generated stubs of the calls that this class lacks. The client's retries do not apply to it. */
-  public Channel channel() { return nodes.router; }
+  public Channel channel() { return channel; }
 
   /** Releases the leases that are still held, for at most the timeout. Calls in progress fail. */
   @Override public void close() {
+    endMetrics.run();
+    var copiesReleased = nodes.holder.close();
+    nodes.unlessDone(copiesReleased, Math.min(nodes.timeout, SECOND / 2), () -> copiesReleased.complete(null));
     leases.forEach(Claim::abandon);
     var released = CompletableFuture.allOf(leases.stream().map(claim -> claim.released).toArray(CompletableFuture[]::new));
     nodes.unlessDone(released, nodes.timeout, () -> released.complete(null));
-    if (isAvailable() && !nodes.executor.isShutdown()) released.join();
+    if (isAvailable() && !nodes.executor.isShutdown()) CompletableFuture.allOf(released, copiesReleased).join();
     nodes.close();
   }
 
   static String namespaceOf(String key) { return key.substring(0, Math.max(0, key.indexOf(':'))); }
+
+  private String waitingNamespace(String key) { return nodes.holder.isExact(key) ? namespaceOf(key) : null; }
 
   private boolean isInLoader() { return !Claim.enclosingKeys(this).isEmpty(); }
 
@@ -367,27 +427,6 @@ public final class CacheClient implements AutoCloseable {
   private <Q, R> CompletableFuture<R> invalidate(MethodDescriptor<Q, R> method, Q request) {
     localLoads.running.clear();
     return nodes.call(method, Kind.REMOVAL, nodes.isDown() ? nodes.timeout : Math.max(nodes.timeout, 10 * SECOND), request);
-  }
-
-  /** Sends one batch after another, and adds up their results. After an error of only some rows, it goes on. */
-  private static <A> CompletableFuture<Long> inBatches(Collection<A> rows, ToIntFunction<A> size, Function<List<A>, CompletableFuture<Long>> send) {
-    var batches = new ArrayList<List<A>>();
-    long bytes = 0;
-    for (var row : rows) {
-      bytes += size.applyAsInt(row);
-      if (batches.isEmpty() || bytes > BATCH_BYTES || batches.get(batches.size() - 1).size() == BATCH_ROWS) {
-        batches.add(new ArrayList<>());
-        bytes = size.applyAsInt(row);
-      }
-      batches.get(batches.size() - 1).add(row);
-    }
-    CompletableFuture<Long> total = completedFuture(0L);
-    for (var batch : batches) {
-      var before = total;
-      total = before.handle((sum, error) -> Nodes.isTransient(Nodes.unwrapped(error)) ? before : before.thenCombine(send.apply(batch), Long::sum))
-          .thenCompose(next -> next);
-    }
-    return total;
   }
 
   private static <T> CompletableFuture<T> written(CompletableFuture<T> write) {

@@ -69,6 +69,14 @@ public final class Claim<T> implements AutoCloseable {
     return keys;
   }
 
+  /** Whether a loader of any client is running in the context. */
+  static boolean isLoading(Context context) {
+    for (var claim = CURRENT.get(context); claim != null; claim = CURRENT.get(claim.caller.context)) {
+      if (claim.isOpen.get()) return true;
+    }
+    return false;
+  }
+
   public boolean mustLoad() { return !token.isEmpty() || localLoad != null; }
 
   /** Whether the value is that of another caller's load, for which this one has waited. */

@@ -43,8 +43,14 @@ final class Claiming<T> {
     context.addListener(listener, nodes.executor);
     result.whenComplete((claim, error) -> context.removeListener(listener));
     if (enclosing.contains(Nodes.checked(key))) fail(new RecursiveLoad("the loader of " + Log.quoted(key) + " has asked for that key"));
-    else ask(0);
+    else then(client.near.read(key, options.codec, true), this::useCopy);
     return result;
+  }
+
+  private void useCopy(Cached<T> found, Throwable error) {
+    if (error != null) fail(error);
+    else if (found == null) ask(0);
+    else deliver(new Claim<>(this, found, GetOrLeaseResponse.getDefaultInstance(), null));
   }
 
   /** The time after which this caller's load is overdue, as far as the client knows. */

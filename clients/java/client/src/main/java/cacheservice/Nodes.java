@@ -3,6 +3,7 @@ package cacheservice;
 import static java.util.concurrent.TimeUnit.*;
 
 import cacheservice.CacheServiceException.*;
+import cacheservice.near.Holder;
 import cacheservice.v1.*;
 import io.grpc.*;
 import io.grpc.protobuf.StatusProto;
@@ -34,6 +35,8 @@ final class Nodes {
 
   final long timeout;
   final PrimaryRouter router;
+  final Holder holder;
+  final OwnWrites ownWrites;
   /** Runs all callbacks, since the application's may block. */
   final ThreadPoolExecutor executor;
   private final ScheduledThreadPoolExecutor timer;
@@ -45,7 +48,7 @@ final class Nodes {
 
   private record Reading(long clockMs, long receivedAt) {}
 
-  Nodes(List<String> addresses, ChannelCredentials credentials, String serverName, Metadata headers, long timeout) {
+  Nodes(List<String> addresses, ChannelCredentials credentials, String serverName, Metadata headers, long timeout, NearCache nearCache) {
     this.timeout = timeout;
     var classLoader = Thread.currentThread().getContextClassLoader();
     ThreadFactory threads = task -> {
@@ -63,8 +66,12 @@ final class Nodes {
       return channel.executor(executor).proxyDetector(address -> null).intercept(MetadataUtils.newAttachHeadersInterceptor(headers));
     };
     seeds = addresses.stream().map(address -> PrimaryRouter.connect(builder, address)).toList();
-    router = new PrimaryRouter(new Seeds(), builder);
+    holder = new Holder(nearCache, this::primaryOf, executor, timer);
+    ownWrites = new OwnWrites(holder);
+    router = new PrimaryRouter(new Seeds(), builder, topology -> holder.follow(topology.getNearCacheKeys()));
   }
+
+  private Holder.Node primaryOf(String key) { return router.primaryOf(key); }
 
   /** Takes the application's addresses in turn, and prefers those that are connected. */
   private final class Seeds extends Channel {
@@ -181,6 +188,7 @@ final class Nodes {
     int attempts, unanswered;
     boolean mayBeExecuted;
     CacheServiceException lastOfNode;
+    Q lastRequest;
     volatile boolean wasSent;
 
     Call(MethodDescriptor<Q, R> method, Kind kind, long limit, Function<Attempt, Q> request, Function<R, List<com.google.rpc.Status>> rowErrors) {
@@ -214,7 +222,9 @@ final class Nodes {
       wasSent = false;
       attempts++;
       var options = CallOptions.DEFAULT.withDeadlineAfter(end - now, NANOSECONDS).withStreamTracerFactory(this);
-      send(channel, method, options, request.apply(attempt.build()), (response, error) -> {
+      lastRequest = request.apply(attempt.build());
+      ownWrites.note(method, lastRequest, false);
+      send(channel, method, options, lastRequest, (response, error) -> {
         if (error == null) {
           if (!isDown) probe.complete(true); // Otherwise a probe from before a restart could still fail, and calls with it.
           var rows = rowErrors.apply(response).stream().map(CacheServiceException::of).toList();
@@ -268,8 +278,12 @@ final class Nodes {
 
     /** A write ends only when none of its attempts can be executed any more, so the caller's next one comes after it. */
     void finish(long notBefore, Runnable completion) {
-      if (notBefore > elapsed()) unlessDone(result, notBefore - elapsed(), completion);
-      else completion.run();
+      Runnable end = () -> {
+        ownWrites.note(method, lastRequest, true);
+        completion.run();
+      };
+      if (notBefore > elapsed()) unlessDone(result, notBefore - elapsed(), end);
+      else end.run();
     }
   }
 

@@ -5,6 +5,7 @@ import static cacheservice.v1.MemberState.*;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.*;
 
+import cacheservice.near.Holder;
 import cacheservice.v1.*;
 import com.dynatrace.hash4j.hashing.Hashing;
 import com.google.protobuf.Message;
@@ -18,7 +19,7 @@ import java.util.stream.*;
 
 /** A channel that sends each unary call with a {@code key} to that key's primary. See clients/stubs/README.md. */
 public final class PrimaryRouter extends Channel implements AutoCloseable {
-  private static final Set<String> READS =
+  static final Set<String> READS =
       Set.of("Get", "HashGet", "ListRange", "SetContains", "SetMembers", "SortedSetRange", "SortedSetScores");
   private static final long SLOW_MS = 250;
   private static final Metadata.Key<String> CLUSTER = Metadata.Key.of("cacheservice-cluster", Metadata.ASCII_STRING_MARSHALLER);
@@ -26,6 +27,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
 
   private final Channel any;
   private final Function<String, ManagedChannelBuilder<?>> builder;
+  private final Consumer<Topology> onUpdate;
   private final ScheduledExecutorService timer = new ScheduledThreadPoolExecutor(1, task -> {
     var thread = new Thread(task, "cacheservice-router");
     thread.setDaemon(true);
@@ -39,9 +41,12 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
    * @param any reaches any node, with the service config. Its owner closes it.
    * @param builder begins a channel to a target, with the credentials of {@code any}.
    */
-  public PrimaryRouter(Channel any, Function<String, ManagedChannelBuilder<?>> builder) {
+  public PrimaryRouter(Channel any, Function<String, ManagedChannelBuilder<?>> builder) { this(any, builder, topology -> {}); }
+
+  PrimaryRouter(Channel any, Function<String, ManagedChannelBuilder<?>> builder, Consumer<Topology> onUpdate) {
     this.any = any;
     this.builder = builder;
+    this.onUpdate = onUpdate;
     timer.scheduleWithFixedDelay(this::refresh, 0, 2, SECONDS);
     timer.scheduleWithFixedDelay(this::probe, SLOW_MS, SLOW_MS, MILLISECONDS);
   }
@@ -71,6 +76,18 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
 
   /** The latest topology with a majority; empty before the first. */
   Topology topology() { return topology; }
+
+  /** Returns null unless the key's primary is usable. */
+  Holder.Node primaryOf(String key) {
+    var current = routes;
+    return current.ring.clockwise(key).findFirst().map(current.alive::get).filter(Link::isUsable).orElse(null);
+  }
+
+  /** The other services answer for the node that is called. */
+  static boolean isRouted(MethodDescriptor<?, ?> method) {
+    var service = method.getServiceName();
+    return CacheServiceGrpc.SERVICE_NAME.equals(service) || CollectionServiceGrpc.SERVICE_NAME.equals(service);
+  }
 
   /** The channels to two members that are usable, chosen at random. */
   List<Channel> someMembers() { return routes.shuffled().limit(2).<Channel>map(link -> link.channel).toList(); }
@@ -118,6 +135,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       link.channel.shutdown();
       each.remove();
     }
+    onUpdate.accept(topology);
   }
 
   private synchronized void probe() { links.values().forEach(Link::probeIfInDoubt); }
@@ -179,7 +197,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
   }
 
   /** The channel to one member. Only a probe judges it: a call may be slow or fail because of another node, or a lease. */
-  private final class Link {
+  private final class Link implements Holder.Node {
     final String clusterId, nodeId;
     final ManagedChannel channel;
     final Set<Call<?, ?>.Attempt> calls = ConcurrentHashMap.newKeySet();
@@ -191,6 +209,14 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       this.clusterId = clusterId;
       nodeId = member.getNodeId();
       channel = connect(builder, member.getAddress());
+    }
+
+    @Override public ManagedChannel channel() { return channel; }
+
+    @Override public Metadata headers() {
+      var headers = new Metadata();
+      headers.put(CLUSTER, clusterId);
+      return headers;
     }
 
     boolean isUsable() { return probed.isOk() && channel.getState(true) == ConnectivityState.READY; }
@@ -229,8 +255,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
     Call(MethodDescriptor<Q, R> method, CallOptions options) {
       this.method = method;
       this.options = options;
-      // The other services answer for the node that is called.
-      isRouted = Set.of(CacheServiceGrpc.SERVICE_NAME, CollectionServiceGrpc.SERVICE_NAME).contains(method.getServiceName());
+      isRouted = isRouted(method);
       isRead = READS.contains(method.getBareMethodName());
       isWrite = !isRead && !"GetOrLease".equals(method.getBareMethodName());
     }

@@ -107,6 +107,10 @@ public class ConformanceAdapter {
 
   static Object result(String op, String key, Request request) throws Exception {
     return switch (op) {
+      case "near_cache" -> {
+        var stats = client.nearCacheStats();
+        yield Map.of("hits", stats.hits(), "copies", stats.copies(), "bytes", stats.bytes());
+      }
       case "get" -> client.get(key, CODEC);
       case "lookup" -> client.lookup(key, CODEC).map(found -> found.value() == null ? "absent" : "hit").orElse("miss");
       case "get_many" -> client.getAll(request.has("keys") ? request.texts("keys") : List.of(key), CODEC);
@@ -139,7 +143,14 @@ public class ConformanceAdapter {
     if (request.has("wait_ms")) builder.maxWait(request.time("wait_ms"));
     if (request.has("outage_text")) builder.isOutage(error -> error.toString().contains(request.text("outage_text")) ? true : null);
     if (request.has("answer_text")) builder.isOutage(error -> error.toString().contains(request.text("answer_text")) ? false : null);
+    if (request.has("near_cache")) builder.nearCache(nearCache(request.fields.get("near_cache")));
     client = builder.classifier(new HttpErrors()).build();
+  }
+
+  static NearCache nearCache(JsonElement argument) {
+    if (!argument.isJsonObject()) return NearCache.OFF;
+    var option = new Request(argument.getAsJsonObject());
+    return NearCache.of(option.texts("prefixes").isEmpty() ? List.of("") : option.texts("prefixes")).maxBytes(option.number("max_bytes"));
   }
 
   static <T> void copy(String key, String to, ValueCodec<T> codec) {

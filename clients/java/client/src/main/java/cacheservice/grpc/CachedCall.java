@@ -33,7 +33,7 @@ final class CachedCall<Q, R> extends HeldCall<Q, R> {
     var key = policy.keyOf(fields, headers);
     if (key != null) {
       var tags = policy.tagsOf(fields);
-      var codec = Shape.codec(call.getMethodDescriptor(), policy.mark);
+      var codec = new Shape.Codec<>(call.getMethodDescriptor(), policy.mark);
       isPending = owner.invalidations.covers(key, tags);
       try { // While an invalidation is pending, nobody shares the load, but it needs a permit of the same origin.
         claim = owner.client.claim(isPending ? key + "#" + UUID.randomUUID() : key, policy.options(codec).tags(tags));

@@ -6,6 +6,7 @@ import cacheservice.KeyTemplate;
 import cacheservice.ValueCodec;
 import com.google.protobuf.Descriptors.Descriptor;
 import com.google.protobuf.Descriptors.FieldDescriptor;
+import com.google.protobuf.MessageLite;
 import io.grpc.MethodDescriptor;
 import java.io.ByteArrayInputStream;
 import java.io.ByteArrayOutputStream;
@@ -31,18 +32,23 @@ final class Shape {
   }
 
   /** Stores a method's responses after their mark. Callers never get the mark. */
-  static <R> ValueCodec<R> codec(MethodDescriptor<?, R> method, byte[] mark) {
-    return ValueCodec.of(response -> {
+  record Codec<R>(MethodDescriptor<?, R> method, byte[] mark) implements ValueCodec<R> {
+    @Override public byte[] encode(R response) throws IOException {
       var output = new ByteArrayOutputStream();
       output.write(mark);
       output.write(method.streamResponse(response).readAllBytes());
       return output.toByteArray();
-    }, bytes -> {
+    }
+
+    @Override public R decode(byte[] bytes) throws IOException {
       if (bytes.length < mark.length || !Arrays.equals(bytes, 0, mark.length, mark, 0, mark.length)) {
         throw new IOException("it is no response of this release's shape");
       }
       return method.parseResponse(new ByteArrayInputStream(bytes, mark.length, bytes.length - mark.length));
-    });
+    }
+
+    /** Another marshaller's responses may be arrays or streams. */
+    @Override public long sizeIfImmutable(R response) { return response instanceof MessageLite message ? ValueCodec.sizeOf(message) : -1; }
   }
 
   /** Adds a line for each field and enum value that can occur within a message. */
