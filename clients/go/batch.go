@@ -22,7 +22,7 @@ import (
 )
 
 // Batching has one rule: a queue has at most streamsPerQueue batches in flight, and calls that arrive meanwhile form
-// the next one.
+// the next one. lanes.go has the exception.
 const (
 	streamsPerQueue = 2
 	maxBatchRows    = 1_000
@@ -50,9 +50,11 @@ func (k batchKind) unknown() error {
 
 // batch is one ExchangeRequest. Callers add rows under the queue's mutex, and read the results once done is closed.
 type batch struct {
-	node *node
-	kind batchKind
+	node  *node
+	queue *queue
+	kind  batchKind
 	nesting
+	namespace  string // Of its keys, in a lane.
 	requestID  uint64 // Of row 0. The other rows count up from it.
 	keys       []string
 	operations []*driver.KeyOperation
@@ -83,6 +85,8 @@ type queue struct {
 	batches []*batch
 	bytes   int
 	streams int
+	isLane  bool
+	waiting int             // In a lane, the batches in flight that do not count towards streamsPerQueue.
 	open    atomic.Int32    // The streams that have reached the node.
 	idle    []chan struct{} // Wakes the streams without a batch. A stack, so that one caller needs one stream.
 	rows    int             // Of the last batch, to size the next one.
@@ -90,7 +94,8 @@ type queue struct {
 
 // enqueue adds an attempt of the call to a batch, and sets call.batch and call.row.
 func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, traced traceContext) error {
-	q, size := &n.queues[call.kind], rowOverhead+len(call.key)+len(call.operation.GetSet().GetValue())
+	q, namespace := n.queueOf(call)
+	size := rowOverhead + len(call.key) + len(call.operation.GetSet().GetValue())
 	for _, tag := range call.operation.GetSet().GetTags() {
 		size += len(tag)
 	}
@@ -101,21 +106,15 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 	}
 	var b *batch
 	for i := len(q.batches) - 1; i >= 0 && b == nil; i-- {
-		if q.batches[i].nesting == call.nesting {
+		if q.batches[i].nesting == call.nesting && q.batches[i].namespace == namespace {
 			b = q.batches[i]
 		}
 	}
 	if b == nil || len(b.keys) == maxBatchRows || b.bytes+size > maxBatchBytes {
-		b = &batch{node: n, kind: call.kind, nesting: call.nesting, requestID: 1 + rand.Uint64N(1<<62-maxBatchRows), done: make(chan struct{})}
-		b.keys = make([]string, 0, q.rows)
+		b = &batch{node: n, queue: q, kind: call.kind, nesting: call.nesting, requestID: 1 + rand.Uint64N(1<<62-maxBatchRows), done: make(chan struct{})}
+		b.keys, b.namespace = make([]string, 0, q.rows), strings.Clone(namespace)
 		q.batches = append(q.batches, b)
-		if last := len(q.idle) - 1; last >= 0 {
-			q.idle[last] <- struct{}{}
-			q.idle = q.idle[:last]
-		} else if q.streams < streamsPerQueue {
-			q.streams++
-			go n.serve(q)
-		}
+		n.dispatch(q)
 	}
 	call.batch, call.row = b, len(b.keys)
 	b.keys = append(b.keys, strings.Clone(call.key))
@@ -134,10 +133,26 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 	return nil
 }
 
-// take waits for the next batch. It returns nil once life has ended and the queue is empty.
+// dispatch wakes or starts a stream for a batch, unless too many are busy. It needs the queue's mutex.
+func (n *node) dispatch(q *queue) {
+	if last := len(q.idle) - 1; last >= 0 {
+		q.idle[last] <- struct{}{}
+		q.idle = q.idle[:last]
+	} else if q.streams < streamsPerQueue+q.waiting {
+		q.streams++
+		go n.serve(q)
+	}
+}
+
+// take waits for the next batch. It returns nil if there are too many streams, and once life has ended and the queue
+// is empty.
 func (q *queue) take(life context.Context, wake chan struct{}) *batch {
 	q.mutex.Lock()
 	defer q.mutex.Unlock()
+	if q.streams > streamsPerQueue+q.waiting {
+		q.streams--
+		return nil
+	}
 	for len(q.batches) == 0 {
 		if life.Err() != nil {
 			q.streams, q.idle = q.streams-1, nil
@@ -168,15 +183,16 @@ func (q *queue) fail(err error) {
 	q.batches, q.bytes = nil, 0
 }
 
-// serve sends the queue's batches on one stream, one at a time, until the node is closed.
+// serve sends the queue's batches on one stream, one at a time, until the node is closed or the stream is not needed.
 func (n *node) serve(q *queue) {
 	s, wake := &stream{node: n, seen: map[string]int{}}, make(chan struct{}, 1)
 	for b := q.take(n.life, wake); b != nil; b = q.take(n.life, wake) {
-		wasOpen := s.exchange != nil
+		wasOpen, returned := s.exchange != nil, n.watchForWait(q)
 		err := s.roundTrip(b)
 		if err != nil && wasOpen && b.expires.IsZero() {
 			err = s.roundTrip(b) // The stream has ended while it was idle, or its token has expired.
 		}
+		returned()
 		if isOpen := s.exchange != nil; isOpen && !wasOpen {
 			q.open.Add(1)
 		} else if wasOpen && !isOpen {
@@ -192,6 +208,10 @@ func (n *node) serve(q *queue) {
 		if close(b.done); len(b.keys) > 1 {
 			runtime.Gosched() // Its callers may call again, and join the next batch.
 		}
+	}
+	if s.exchange != nil {
+		s.cancel()
+		q.open.Add(-1)
 	}
 }
 
@@ -287,9 +307,8 @@ func (s *stream) send(b *batch, expires time.Time) error {
 }
 
 func (b *batch) seal() {
-	q := &b.node.queues[b.kind]
-	q.mutex.Lock()
-	defer q.mutex.Unlock()
+	b.queue.mutex.Lock()
+	defer b.queue.mutex.Unlock()
 	b.sealed = true
 }
 
@@ -326,9 +345,8 @@ func (b *batch) position(row int) int {
 // withdraw reports whether it could keep an operation from being sent. A read takes its place, so that the other rows
 // keep their positions and request ids.
 func (b *batch) withdraw(row int) bool {
-	q := &b.node.queues[b.kind]
-	q.mutex.Lock()
-	defer q.mutex.Unlock()
+	b.queue.mutex.Lock()
+	defer b.queue.mutex.Unlock()
 	if b.sealed || b.kind != operations {
 		return false
 	}

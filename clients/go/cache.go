@@ -11,6 +11,7 @@ import (
 
 	driver "cacheservice/driver/v1"
 	"cacheservice/internal/envelope"
+	"cacheservice/internal/near"
 	pb "cacheservice/v1"
 )
 
@@ -33,6 +34,9 @@ type Entry[T any] struct {
 func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 	ctx, span := startSpan(ctx, "get")
 	defer span.end(&err)
+	if held := c.client.cluster.copyOf(ctx, key, false); held != nil {
+		return c.decodeCopy(held)
+	}
 	read := call{key: key, kind: getColumns, nesting: nesting{inLoader: isInLoader(ctx)}}
 	if err := c.client.cluster.execute(ctx, &read); err != nil {
 		return value, err
@@ -104,17 +108,34 @@ func (c Cache[T]) Touch(ctx context.Context, key string, ttl time.Duration) (fou
 func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[string]T, err error) {
 	ctx, span := startSpan(ctx, "get_many")
 	defer span.end(&err)
-	calls := make([]*call, len(keys))
-	for i, key := range keys {
-		calls[i] = &call{key: key, kind: getColumns, nesting: nesting{inLoader: isInLoader(ctx)}}
+	var copies map[string]*near.Copy
+	if mayUseCopies(ctx) {
+		copies = c.client.cluster.near.ReadMany(ctx, keys)
 	}
 	values = make(map[string]T, len(keys))
-	return values, c.executeMany(ctx, calls, func(read *call) {
-		if value, err := c.decodeRow(read); err == nil {
-			values[read.key] = value
+	collect := func(key string, value T, err error) error {
+		if err == nil {
+			values[key] = value
 		} else if err != ErrCacheMiss && err != ErrNotFound {
-			read.err = err
+			return err
 		}
+		return nil
+	}
+	calls := make([]*call, 0, len(keys)-len(copies))
+	for _, key := range keys {
+		if held := copies[key]; held != nil {
+			if value, err := c.decodeCopy(held); collect(key, value, err) == nil {
+				continue
+			}
+		}
+		calls = append(calls, &call{key: key, kind: getColumns, nesting: nesting{inLoader: isInLoader(ctx)}})
+	}
+	if len(calls) == 0 {
+		return values, nil
+	}
+	return values, c.executeMany(ctx, calls, func(read *call) {
+		value, err := c.decodeRow(read)
+		read.err = collect(read.key, value, err)
 	})
 }
 

@@ -50,6 +50,9 @@ func (c *call) isPaused(now, deadline time.Time) bool {
 	return !c.resumes.IsZero() && (now.Before(c.resumes) || deadline.Sub(now) < minAttempt)
 }
 
+// isWrite also holds for the Set of a loaded value, which has no attempt.
+func (c *call) isWrite() bool { return c.attempt != nil || c.operation.GetSet() != nil }
+
 func (c *call) result() *driver.KeyResult { return c.batch.response.GetOperations().Results[c.row] }
 
 // attemptTimeout leaves half of the remaining time for failover. Its limit grows with the time that the call has spent,
@@ -84,7 +87,9 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		if call.err = cmp.Or(checkText("key", call.key, maxKeyBytes), outage); call.err == nil && call.attempt != nil {
 			call.err = heldBack
 		}
-		call.finished = call.err != nil
+		if call.finished = call.err != nil; call.isWrite() {
+			c.near.Written(call.key)
+		}
 	}
 	traced := traceContextOf(ctx)
 	for round, now := 0, time.Now(); c.interrupted(ctx) == nil; round, now = round+1, time.Now() {
@@ -114,6 +119,9 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		}
 		if call.attempt != nil {
 			c.loads.forget(call.key)
+		}
+		if call.isWrite() {
+			c.near.Written(call.key)
 		}
 		if first == nil {
 			first = call.err

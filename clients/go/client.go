@@ -51,6 +51,8 @@ type Config struct {
 	// CompressAbove compresses values of more bytes than this; 0 turns compression off. Compressed values
 	// are read in any case.
 	CompressAbove int
+	// NearCache configures the copies in this process. By default, the client keeps those that namespaces ask for.
+	NearCache NearCache
 	// TLS turns TLS on. Set its ServerName if the certificates do not contain the addresses that nodes advertise.
 	TLS *tls.Config
 	// Token returns the bearer token. It is called for each new stream or unary call, so tokens can rotate. It needs TLS.
@@ -79,7 +81,9 @@ func New(config Config) (*Client, error) {
 	case config.Token != nil && config.TLS == nil:
 		return nil, invalid("TLS", "set if there is a Token", "nil")
 	}
-	if err := cmp.Or(checkDuration("Timeout", config.Timeout), checkDuration("LoadTimeout", config.LoadTimeout)); err != nil {
+	if err := cmp.Or(
+		checkDuration("Timeout", config.Timeout), checkDuration("LoadTimeout", config.LoadTimeout), config.NearCache.check(),
+	); err != nil {
 		return nil, err
 	}
 	life, disconnect := context.WithCancel(context.Background())
@@ -93,7 +97,9 @@ func New(config Config) (*Client, error) {
 	}
 	nodes.described, nodes.markDescribed = context.WithCancel(life)
 	nodes.view.Store(&view{})
+	nodes.near = newNearCache(nodes, config.NearCache)
 	if err := nodes.adopt(nil); err != nil {
+		nodes.near.Close()
 		disconnect()
 		return nil, err
 	}
@@ -104,6 +110,7 @@ func New(config Config) (*Client, error) {
 	c.Cache = WithCodec(c, plainBytes{})
 	c.close = sync.OnceFunc(func() {
 		nodes.loads.close()
+		nodes.near.Close()
 		disconnect()
 		nodes.releases.close()
 	})
@@ -161,9 +168,9 @@ func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string
 	return map[string]string{"authorization": "Bearer " + token}, err
 }
 
-// Close cancels the contexts of running loaders, releases their leases, and disconnects. Calls in flight and later ones
-// fail with [ErrClosed]. Locks that are still held are lost, and their entries expire. Releases that are still
-// being repeated are logged as errors. The error is always nil.
+// Close cancels the contexts of running loaders, releases their leases and those of the near cache, and disconnects.
+// Calls in flight and later ones fail with [ErrClosed]. Locks that are still held are lost, and their entries expire.
+// Releases that are still being repeated are logged as errors. The error is always nil.
 func (c *Client) Close() error {
 	c.close()
 	return nil

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"cacheservice/internal/near"
 	"cacheservice/internal/ring"
 	pb "cacheservice/v1"
 )
@@ -42,6 +43,7 @@ type cluster struct {
 	abandoned    abandoned
 	repeats      sync.Map // By pattern, a function that waits for the running repeat.
 	loads        *loads
+	near         *near.Cache
 	releases     releases
 
 	described     context.Context // Ends when a node has first responded to a request for the topology.
@@ -56,6 +58,7 @@ type view struct {
 	nodes []*node // The ring's members in their order, then the seeds and the members that are said to be dead.
 
 	protected      *pb.KeySet // Nil if unknown.
+	exact          *pb.KeySet // The keys whose writes may wait for near caches.
 	origins        []*pb.OriginSettings
 	loadingClients uint32
 	lacksMajority  bool // The topology is from a node without a majority.
@@ -73,6 +76,7 @@ type node struct {
 	down      atomic.Bool  // The last probe has failed too.
 	silent    atomic.Bool  // It has failed by a timeout, so a call would have to wait for one too.
 	queues    [batchKinds]queue
+	lanes     lanes
 }
 
 // pick returns the key's primary, or else the next node that works and has not been tried. Any node serves any key.
@@ -235,6 +239,7 @@ func (c *cluster) adopt(topology *pb.Topology) error {
 		return errNotReady
 	}
 	next.protected, next.lacksMajority = topology.GetProtectedKeys(), topology.GetLacksMajority()
+	next.exact = topology.GetNearCacheKeys()
 	// A node that is the primary of no loaded key has counted no client.
 	next.origins, next.loadingClients = topology.GetOrigins(), cmp.Or(topology.GetLoadingClients(), old.loadingClients)
 	var addresses []string
@@ -272,6 +277,7 @@ func (c *cluster) adopt(topology *pb.Topology) error {
 		next.nodes = append(next.nodes, known[address])
 	}
 	c.view.Store(next)
+	c.near.Follow(next.exact)
 	return nil
 }
 
@@ -351,6 +357,8 @@ func (c *cluster) Invoke(ctx context.Context, method string, request, response a
 	if keyed, ok := request.(interface{ GetKey() string }); ok {
 		key = keyed.GetKey()
 	}
+	c.outdate(method, request)
+	defer c.outdate(method, request)
 	n := c.pick(key, nil)
 	err := n.conn.Invoke(n.outgoing(ctx), method, request, response, options...)
 	if err == nil && !n.avoided.Load() {

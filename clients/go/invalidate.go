@@ -60,6 +60,7 @@ func (c *cluster) invalidate(caller context.Context, p pattern, rpc invalidation
 	ctx, cancel := context.WithTimeout(caller, c.timeout)
 	defer cancel()
 	defer c.loads.forgetPrefix(p.prefix)
+	defer c.near.Invalidated()
 	if err := c.outageError(); err != nil {
 		return 0, err
 	}
@@ -183,6 +184,7 @@ func (c *cluster) finish(p pattern, rpc invalidation, attempts []*invalidationAt
 // the timeout, so that a long sweep fits.
 func (c *cluster) repeat(prefix string, rpc invalidation, tried []*node) time.Time {
 	defer c.loads.forgetPrefix(prefix)
+	defer c.near.Invalidated()
 	timeout, hasWarned := max(c.timeout, minRepeatAttempt), false
 	for round := 0; c.life.Err() == nil && c.mayProtect(prefix); round++ {
 		n, began := c.pick(prefix, tried), time.Now()

@@ -99,6 +99,11 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 	case spelling.IsContested(key):
 		return c.loadUnshared(ctx, key, loader, o)
 	}
+	if held := c.client.cluster.copyOf(ctx, key, true); held != nil {
+		if value, err := c.decodeCopy(held); err == nil || err == ErrNotFound { // An undecodable value is replaced below.
+			return value, err
+		}
+	}
 	return c.getOrLoad(ctx, key, loader, o)
 }
 

@@ -58,6 +58,8 @@ type request struct {
 	AbsentTTL     int     `json:"absent_ttl_ms"`
 	Deadline      int     `json:"deadline_ms"`
 	Over          int     `json:"over_ms"`
+
+	NearCache json.RawMessage `json:"near_cache"`
 }
 
 // loaderError wraps a real error of the kind that the runner has asked for.
@@ -209,6 +211,9 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 			return true, err
 		}
 		return false, nil
+	case "near_cache":
+		stats := client.NearCacheStats()
+		return map[string]any{"hits": stats.Hits, "copies": stats.Copies, "bytes": stats.Bytes}, nil
 	case "lookup":
 		switch _, err := cache.Lookup(ctx, r.Key); err {
 		case cacheservice.ErrCacheMiss:
@@ -260,6 +265,18 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 
 func (a *adapter) open(r request) error {
 	config := cacheservice.Config{Addresses: r.Targets, Timeout: ms(r.Timeout), LoadTimeout: ms(r.LoadTimeout), CompressAbove: r.CompressAbove}
+	if string(r.NearCache) == "false" {
+		config.NearCache.Disabled = true
+	} else if r.NearCache != nil && string(r.NearCache) != "null" {
+		var asked struct {
+			Prefixes []string
+			MaxBytes int `json:"max_bytes"`
+		}
+		if err := json.Unmarshal(r.NearCache, &asked); err != nil {
+			return err
+		}
+		config.NearCache = cacheservice.NearCache{Prefixes: asked.Prefixes, AllKeys: len(asked.Prefixes) == 0, MaxBytes: asked.MaxBytes}
+	}
 	if r.CAFile != "" {
 		authority, err := os.ReadFile(r.CAFile)
 		if err != nil {
