@@ -56,7 +56,7 @@ def sleep_until(moment: float) -> None:
 
 
 def copies_held(cache: Any, keys: list[str]) -> int:
-    return sum(cache._near.copies.get(key) is not None for key in keys)
+    return sum(cache._copies.find(key) is not None for key in keys)
 
 
 async def fill(cache: Client, keys: list[str]) -> None:

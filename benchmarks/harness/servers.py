@@ -47,10 +47,10 @@ def redis(
 
 
 @contextmanager
-def redis_replica(primary: str) -> Iterator[str]:
+def redis_replica(primary: str, name: str = "redis-server") -> Iterator[str]:
     """Runs a replica of the Redis at `primary`, and yields its address once it is in sync."""
     _ask_redis(primary, "config", "set", "repl-diskless-sync-delay", "0")
-    with redis(options=("--replicaof", *primary.split(":"))) as address:
+    with redis(options=("--replicaof", *primary.split(":")), name=name) as address:
         _wait(lambda: "master_link_status:up" in _ask_redis(address, "info", "replication"), address)
         yield address
 
