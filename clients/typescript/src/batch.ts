@@ -34,16 +34,18 @@ export class Batch {
   }
 
   /**
-   * Groups calls into batches. Retries stay apart, because they have less time left.
+   * Groups calls into batches. Retries stay apart, because they have less time left. So do the writes of each
+   * namespace with exact copies, because they may wait for their holders.
    * A call joins the first batch of its kind in which it passes no call of its key, except that reads may pass reads.
    */
   static group(calls: Call[], now: number): Batch[] {
     const names = calls.map(
-      ({ request, inLoader, needsPermit, error }) =>
+      ({ request, inLoader, needsPermit, error, exactNamespace }) =>
         request.kind +
         (inLoader ? " in a loader" : "") +
         (needsPermit ? " for a permit" : "") +
-        (error ? " again" : ""),
+        (error ? " again" : "") +
+        (exactNamespace === undefined ? "" : `:${exactNamespace}`),
     );
     if (calls.length && names.every((name) => name === names[0])) return [new Batch(calls, now)];
     const groups: { name: string; calls: Call[] }[] = [];

@@ -97,6 +97,8 @@ export class Call {
   awaitsRepeat = false;
   /** Whether attempts only check the right to invalidate. A client without it could not complete a repeat. */
   isDryRun = false;
+  /** For a write that may wait for near caches, its namespace. */
+  exactNamespace?: string;
 
   constructor(
     readonly key: string,
@@ -119,6 +121,10 @@ export class Call {
 
   get needsPermit(): boolean {
     return "needsPermit" in this.request && this.request.needsPermit === true;
+  }
+
+  get writesKey(): boolean {
+    return this.effect === Effect.Idempotent || this.effect === Effect.Once;
   }
 
   /** Whether only a successful retry can tell the caller the outcome. */

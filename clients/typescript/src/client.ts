@@ -9,6 +9,7 @@ import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import { isInLoader, Loads, type Loader } from "./loads.js";
 import { Claim, type Lock } from "./lock.js";
+import type { NearCacheStats } from "./near-cache/metrics.js";
 import { FIELDS } from "./options.js";
 import type {
   CallOptions,
@@ -18,6 +19,7 @@ import type {
   InvalidateOptions,
   LoadOptions,
   LockOptions,
+  NearCacheOptions,
   RateLimitOptions,
   SetOptions,
   WriteOptions,
@@ -27,6 +29,7 @@ import { Router, type RouterSettings } from "./router.js";
 import { traced } from "./tracing.js";
 import { json, Values, type Codec, type ValueSettings } from "./values.js";
 
+const MAX_PREFIXES = 100;
 const MIB = 1024 * 1024;
 const MINUTE_MS = 60_000;
 const HOUR_MS = 60 * MINUTE_MS;
@@ -93,7 +96,10 @@ export class Cache<T = unknown> {
     );
   }
 
-  /** Like `get`, with the version and time to live. A miss is undefined, and an absence that a loader found null. */
+  /**
+   * Like `get`, with the version and time to live, and never from the near cache.
+   * A miss is undefined, and an absence that a loader found null.
+   */
   getEntry<V extends T = T>(
     key: string,
     options: CallOptions = {},
@@ -310,8 +316,22 @@ export class Cache<T = unknown> {
   }
 
   #get(key: string, scope: Scope): Promise<T | undefined> {
+    const inLoader = isInLoader();
+    const found = inLoader ? undefined : this.core.router.nearCache.read(key, false, scope.signal);
+    if (!found) return this.#getFromNode(key, inLoader, scope);
+    if (found instanceof Promise) {
+      return found.then((copy) => (copy ? this.#values.decodeKept(copy) : this.#getFromNode(key, false, scope)));
+    }
+    try {
+      return Promise.resolve(this.#values.decodeKept(found));
+    } catch (error) {
+      return Promise.reject(error);
+    }
+  }
+
+  #getFromNode(key: string, inLoader: boolean, scope: Scope): Promise<T | undefined> {
     return this.core.router
-      .submit<Buffer | undefined>(key, { kind: "get", inLoader: isInLoader() }, Effect.None, scope)
+      .submit<Buffer | undefined>(key, { kind: "get", inLoader }, Effect.None, scope)
       .then(this.#values.decode);
   }
 
@@ -416,6 +436,10 @@ export class Client extends Cache implements AsyncDisposable {
     this.#closed = closed;
   }
 
+  nearCacheStats(): NearCacheStats {
+    return this.core.router.nearCache.stats();
+  }
+
   /**
    * Returns a generated client, such as CollectionServiceClient, on the connection to the key's primary or another
    * healthy node. Its calls do not fail over, so get a new one for each use. Do not close it.
@@ -434,7 +458,8 @@ export class Client extends Cache implements AsyncDisposable {
    */
   close(): Promise<void> {
     this.#closed.abort(new UnavailableError("the client is closed"));
-    return (this.#closing ??= this.core.loads.drain().then(() => this.core.router.close()));
+    const { loads, router } = this.core;
+    return (this.#closing ??= Promise.all([router.nearCache.close(), loads.drain()]).then(() => router.close()));
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -443,7 +468,7 @@ export class Client extends Cache implements AsyncDisposable {
 }
 
 function settingsOf(targets: string | readonly string[], options: ClientOptions): RouterSettings & ValueSettings {
-  const { tls, token, compressAbove, isOutage } = options;
+  const { tls, token, compressAbove, isOutage, meterProvider } = options;
   const listed = typeof targets === "string" ? targets.split(",") : Array.isArray(targets) ? targets : [];
   const addresses = listed.map((each) => `${each}`.trim());
   if (!addresses.length || !addresses.every((address) => /^(dns:\/\/\/)?[^\s/]+:\d+$|^unix:./.test(address))) {
@@ -453,6 +478,9 @@ function settingsOf(targets: string | readonly string[], options: ClientOptions)
   if (tls !== undefined) check.options(tls, FIELDS.tls);
   const { onError = throttledWarnings() } = options;
   if (typeof onError !== "function") throw check.invalid("onError", "a function", typeof onError);
+  if (meterProvider !== undefined && typeof meterProvider?.getMeter !== "function") {
+    throw check.invalid("meterProvider", "a MeterProvider of OpenTelemetry", meterProvider);
+  }
   if (isOutage !== undefined && typeof isOutage !== "function") {
     throw check.invalid("isOutage", "a function", typeof isOutage);
   }
@@ -469,11 +497,28 @@ function settingsOf(targets: string | readonly string[], options: ClientOptions)
     compressAbove: compressAbove === undefined ? Infinity : check.uint32("compressAbove", compressAbove),
     maxValueBytes: check.uint32("maxValueBytes", options.maxValueBytes ?? 8 * MIB),
     maxPendingBytes: check.uint32("maxPendingBytes", options.maxPendingBytes ?? 256 * MIB),
+    nearCache: nearCacheOf(options.nearCache),
+    meterProvider,
     onError(error) {
       const warn = (failure: unknown) => process.emitWarning(`onError has failed: ${failure}`, "CacheServiceWarning");
       new Promise((resolve) => resolve(onError(error))).catch(warn);
     },
   };
+}
+
+function nearCacheOf(option: NearCacheOptions | false = {}): NearCacheOptions | false {
+  if (option === false) return false;
+  if (typeof option !== "object") throw check.invalid("nearCache", "false, or { prefixes, maxBytes }", option);
+  check.options(option, FIELDS.nearCache);
+  const { prefixes = [], maxBytes } = option;
+  if (!Array.isArray(prefixes) || prefixes.length > MAX_PREFIXES) {
+    throw check.invalid("prefixes", `an array of at most ${MAX_PREFIXES} strings`, prefixes);
+  }
+  for (const prefix of prefixes) if (prefix !== "") check.text("prefix", prefix);
+  if (maxBytes !== undefined && !(Number.isSafeInteger(maxBytes) && maxBytes > 0)) {
+    throw check.invalid("maxBytes", "an integer above 0", maxBytes);
+  }
+  return option;
 }
 
 function throttledWarnings(): (error: CacheError) => void {

@@ -4,7 +4,7 @@ import * as grpc from "@grpc/grpc-js";
 import { Connection, type Listener } from "./connection.js";
 import { UnauthenticatedError, type CacheError } from "./errors.js";
 import { DriverServiceClient } from "./generated/cacheservice/driver/v1/driver.js";
-import { ClusterServiceClient, MemberState, type Topology } from "./generated/cacheservice/v1/cluster.js";
+import { ClusterServiceClient, MemberState, type KeySet, type Topology } from "./generated/cacheservice/v1/cluster.js";
 import { Pacer } from "./pacer.js";
 import { namespaceOf, prepareHash, Ring, ringMembers } from "./ring.js";
 
@@ -98,9 +98,13 @@ export class Cluster {
     return this.#described;
   }
 
+  primary(key: string): Connection | undefined {
+    return this.#connections.get(this.#ring?.primary(key)?.address ?? "");
+  }
+
   /** Returns the key's primary if it is healthy, or else the best open connection: any node forwards any key. */
   choose(key: string, tried: Set<string> | undefined, now: number): Connection | undefined {
-    const primary = this.#connections.get(this.#ring?.primary(key)?.address ?? "");
+    const primary = this.primary(key);
     if (primary?.isHealthy(now) && !tried?.has(primary.address)) return primary;
     primary?.start();
     const open = this.connections.filter((each) => each.isOpen);
@@ -118,7 +122,13 @@ export class Cluster {
   /** Whether the key is journaled, strict or never evicted; undefined until a node has said. */
   retains(key: string): boolean | undefined {
     const keys = this.#topology?.retainedKeys;
-    return keys && keys.byDefault !== keys.exceptions.includes(namespaceOf(key));
+    return keys && includes(keys, key);
+  }
+
+  /** Whether the key's namespace is known to have `near_cache = true`. */
+  isExact(key: string): boolean {
+    const keys = this.#topology?.nearCacheKeys;
+    return keys !== undefined && includes(keys, key);
   }
 
   /** Whether a key with the prefix may be strict or journaled. */
@@ -301,6 +311,10 @@ export class Cluster {
         next(metadata, listener);
       },
     });
+}
+
+function includes({ byDefault, exceptions }: KeySet, key: string): boolean {
+  return byDefault !== (exceptions.length > 0 && exceptions.includes(namespaceOf(key)));
 }
 
 /** Encodes all but "/" and the unreserved characters of RFC 3986. Nodes compare the encoded form. */

@@ -38,6 +38,7 @@ export interface Listener {
   onReturned(call: Call): void;
   /** A lease was granted that no caller receives. */
   onUnwantedLease(key: string, token: Buffer): void;
+  onClose(connection: Connection): void;
 }
 
 /**
@@ -54,7 +55,9 @@ export class Connection {
   /** The clocks for unary calls by their ids, since a load balancer may pass each call to another node. */
   readonly #unaryClocks = new Map<string, NodeClock>();
   readonly #unaryCalls = new Set<{ rpc?: grpc.ClientUnaryCall | void }>();
-  readonly #queue: Call[] = [];
+  #queue: Call[] = [];
+  /** Writes of exact keys that wait until fewer of them are in flight. */
+  readonly #deferred: Call[] = [];
   readonly #inFlight = new Map<number, Batch>();
   #bytesInFlight = 0;
   #lastBatchId = 0;
@@ -99,12 +102,23 @@ export class Connection {
   }
 
   get isIdle(): boolean {
-    if (this.#unaryCalls.size || this.#queue.length) return false;
+    if (this.#unaryCalls.size || this.#queue.length || this.#deferred.length) return false;
     return [...this.#inFlight.values()].every((batch) => batch.isExpired);
   }
 
   get #isFull(): boolean {
     return this.#inFlight.size >= MAX_BATCHES_IN_FLIGHT || this.#bytesInFlight >= MAX_BYTES_IN_FLIGHT;
+  }
+
+  /** Writes of exact keys may wait for near caches, so they leave half of the room in flight to other calls. */
+  get #defersExactWrites(): boolean {
+    let [batches, bytes] = [0, 0];
+    for (const batch of this.#inFlight.values()) {
+      if (batch.calls[0].exactNamespace === undefined) continue;
+      batches++;
+      bytes += batch.bytes;
+    }
+    return batches >= MAX_BATCHES_IN_FLIGHT / 2 || bytes >= MAX_BYTES_IN_FLIGHT / 2;
   }
 
   isHealthy(now: number): boolean {
@@ -126,10 +140,12 @@ export class Connection {
       this.#fail(batch.calls, new DeadlineExceededError(`${this.address} did not respond in time`), true);
     }
     if (this.#isFull) this.#returnQueue();
+    else this.#resume();
   }
 
   /** Closes the channel. No caller may be waiting for it. */
   close(): void {
+    this.listener.onClose(this);
     clearTimeout(this.#reopening);
     this.#cancelStream();
     for (const { rpc } of this.#unaryCalls) if (rpc) rpc.cancel();
@@ -181,7 +197,12 @@ export class Connection {
   }
 
   #returnQueue(): void {
-    for (const call of this.#queue.splice(0)) this.listener.onReturned(call);
+    for (const call of [...this.#deferred.splice(0), ...this.#queue.splice(0)]) this.listener.onReturned(call);
+  }
+
+  #resume(): void {
+    if (this.#deferred.length) this.#queue = this.#deferred.splice(0).concat(this.#queue);
+    if (this.#queue.length) this.#flushing ??= setImmediate(this.#flush);
   }
 
   readonly #flush = (): void => {
@@ -208,9 +229,11 @@ export class Connection {
     let bytes = this.#queue[0].bytes;
     while (count < limit && (bytes += this.#queue[count].bytes) <= MAX_MESSAGE_BYTES) count++;
     const calls = [];
+    let defers: boolean | undefined;
     for (const call of this.#queue.splice(0, count)) {
       // An abort may have been reported since the call was queued, even one that happened before.
       if (call.isSettled || now >= call.deadline || this.listener.isHeldBack(call)) this.listener.onReturned(call);
+      else if (call.exactNamespace !== undefined && (defers ??= this.#defersExactWrites)) this.#deferred.push(call);
       else calls.push(call);
     }
     return calls;
@@ -233,7 +256,7 @@ export class Connection {
     if (refusal instanceof UnauthenticatedError) return this.#reopen(refusal, true);
     this.#inFlight.delete(Number(response.batchId));
     this.#bytesInFlight -= batch.bytes;
-    if (this.#queue.length) this.#flushing ??= setImmediate(this.#flush);
+    this.#resume();
     this.listener.onResponse(this, response.ringEpoch, now);
     for (const { index, token } of response.get?.leases ?? []) {
       const call = batch.calls[index];

@@ -2,6 +2,7 @@ export { Client, type Cache, type Entry, type RateLimitResult } from "./client.j
 export * from "./errors.js";
 export type { LoadContext, Loader } from "./loads.js";
 export type { Lock } from "./lock.js";
+export type { NearCacheStats } from "./near-cache/metrics.js";
 export type {
   CallOptions,
   ClientOptions,
@@ -10,6 +11,7 @@ export type {
   InvalidateOptions,
   LoadOptions,
   LockOptions,
+  NearCacheOptions,
   RateLimitOptions,
   SetOptions,
   TlsOptions,

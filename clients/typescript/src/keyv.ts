@@ -3,13 +3,19 @@ import { EventEmitter } from "node:events";
 import * as check from "./checks.js";
 import { Client, type Cache } from "./client.js";
 import { ALL, FailedWrites } from "./failed-writes.js";
+import type { NearCache } from "./near-cache/near-cache.js";
 import { FIELDS, type ClientOptions } from "./options.js";
 import { text } from "./values.js";
 
 /** With another size, a program would not find or delete the long keys of an older one. */
 const MAX_UNHASHED_BYTES = 1024;
 
-export interface KeyvStoreOptions extends ClientOptions {
+export interface KeyvStoreOptions extends Omit<ClientOptions, "nearCache"> {
+  /**
+   * True keeps copies of this store's popular keys, which show other clients' changes within two seconds. Under a
+   * namespace with `near_cache = true`, it keeps exact ones anyway. Other values are those of the client's option.
+   */
+  nearCache?: true | ClientOptions["nearCache"];
   /** The start of all keys, which selects the namespace of the nodes' settings; by default "keyv:". */
   prefix?: string;
 }
@@ -29,16 +35,24 @@ export class KeyvStore extends EventEmitter {
   readonly #cache: Cache<string>;
   readonly #ownClient?: Client;
   readonly #prefix: string;
+  readonly #nearCache?: NearCache;
+  /** The start of all keys, for the latest namespace. */
+  #scope?: { namespace?: string; start: string };
   /** Keyv hides the errors of its store from the application. */
   readonly #failed: FailedWrites;
 
   /** Takes a client, or the targets for a new one. `disconnect` closes only a client that the store has created. */
   constructor(client: Client | string | readonly string[], options: KeyvStoreOptions = {}) {
     super();
-    check.options(options, ["prefix", ...(client instanceof Client ? [] : FIELDS.client)]);
-    const { prefix = "keyv:", ...others } = options;
+    check.options(options, ["prefix", ...(client instanceof Client ? ["nearCache"] : FIELDS.client)]);
+    const { prefix = "keyv:", nearCache, ...rest } = options;
+    if (client instanceof Client && nearCache !== undefined && nearCache !== true) {
+      throw check.invalid("nearCache", "true, or else an option of the client that the store is given", nearCache);
+    }
+    const others = { ...rest, nearCache: nearCache === true ? undefined : nearCache };
     this.#prefix = prefix;
     const used = client instanceof Client ? client : (this.#ownClient = new Client(client, others));
+    if (nearCache === true) this.#nearCache = used["core"].router.nearCache;
     this.#cache = used.typed(text);
     this.#failed = new FailedWrites(used, () => this.#key(""));
   }
@@ -96,10 +110,20 @@ export class KeyvStore extends EventEmitter {
    * Keyv takes any string, such as a URL or a query, so a long or malformed one is replaced by its hash.
    */
   #key(key: string): string {
-    const start = `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}:`;
+    const start = this.#start;
     const whole = start + key;
     if (whole.isWellFormed() && Buffer.byteLength(whole) <= MAX_UNHASHED_BYTES && whole[start.length] !== "#")
       return whole;
     return `${start}#${createHash("sha256").update(whole, "utf16le").digest("hex")}`;
+  }
+
+  /** Keyv sets the namespace after the constructor. Stores with other namespaces have not asked for copies. */
+  get #start(): string {
+    const { namespace } = this;
+    if (!this.#scope || this.#scope.namespace !== namespace) {
+      this.#scope = { namespace, start: `${this.#prefix}${encodeURIComponent(namespace ?? "")}:` };
+      this.#nearCache?.askFor(this.#scope.start);
+    }
+    return this.#scope.start;
   }
 }

@@ -197,7 +197,14 @@ export class Loads {
     if (job.inLoader && enclosingJobs().some((each) => each.key === job.key && calling.get(each) === this)) {
       throw new FailedPreconditionError("a loader reads the key that it is loading", { reason: "RECURSIVE_LOAD" });
     }
-    const { cluster } = this.router;
+    const { cluster, nearCache } = this.router;
+    const found = job.inLoader ? undefined : nearCache.read(job.key, true, job.scope.signal);
+    const copy = found instanceof Promise ? await found : found;
+    try {
+      if (copy) return job.values.decodeKept(copy);
+    } catch {
+      // The ordinary way reports an undecodable value, and replaces it.
+    }
     try {
       if (job.inLoader && !cluster.topology && cluster.described) await abortable(cluster.described, job.scope.signal);
       for (let round = 1, askedAt = job.began; ; round++, askedAt = performance.now()) {

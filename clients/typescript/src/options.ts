@@ -1,5 +1,5 @@
 import type { ChannelOptions } from "@grpc/grpc-js";
-import type { TracerProvider } from "@opentelemetry/api";
+import type { MeterProvider, TracerProvider } from "@opentelemetry/api";
 import type { CacheError } from "./errors.js";
 
 export interface ClientOptions {
@@ -28,8 +28,22 @@ export interface ClientOptions {
   isOutage?: (error: unknown) => boolean | undefined;
   /** The source of spans; by default OpenTelemetry's global provider. */
   tracerProvider?: TracerProvider;
+  /** Gets the near cache's hits and size; by default OpenTelemetry's global provider. */
+  meterProvider?: MeterProvider;
+  /** By default, the client keeps copies of popular keys in namespaces with `near_cache = true`. False declines them. */
+  nearCache?: NearCacheOptions | false;
   /** Overrides options of the grpc-js channels. */
   channelOptions?: ChannelOptions;
+}
+
+export interface NearCacheOptions {
+  /**
+   * Keeps copies of the keys with these prefixes too: at most 100, and "" for all keys. The client sees its own changes
+   * at once, and those of others within two seconds. No writer waits for such a copy.
+   */
+  prefixes?: readonly string[];
+  /** The memory for this client's copies. Without it, they share 32 MiB with those of the thread's other clients. */
+  maxBytes?: number;
 }
 
 /** Certificates and keys are PEM contents, not paths. */
@@ -137,8 +151,11 @@ export const FIELDS = {
     "onError",
     "isOutage",
     "tracerProvider",
+    "meterProvider",
+    "nearCache",
     "channelOptions",
   ),
+  nearCache: names<NearCacheOptions>("prefixes", "maxBytes"),
   tls: names<TlsOptions>("ca", "cert", "key", "serverName"),
   call: names<CallOptions>("signal"),
   invalidate: names<InvalidateOptions>("signal", "overMs"),

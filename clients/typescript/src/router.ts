@@ -8,7 +8,9 @@ import { Cluster, type ClusterSettings } from "./cluster.js";
 import type { Connection, Listener } from "./connection.js";
 import * as errors from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
+import { NearCache, type NearCacheSettings } from "./near-cache/near-cache.js";
 import { Repeat, Repeats } from "./repeats.js";
+import { namespaceOf } from "./ring.js";
 import { INCONCLUSIVE, isOutage, RETRYABLE } from "./status.js";
 
 /** The interval at which deadlines are checked while there are calls. It saves a timer for each call. */
@@ -19,13 +21,15 @@ const RETRY_AFTER_MS = 100;
 /** With less time, a repeated read would expire, and make an overloaded node look unreachable. */
 const MIN_ATTEMPT_MS = 100;
 
-export interface RouterSettings extends ClusterSettings {
+export interface RouterSettings extends ClusterSettings, NearCacheSettings {
   maxPendingBytes: number;
 }
 
 /** Sends each call to its key's primary, and fails over to other nodes until the call's deadline. */
 export class Router implements Listener {
   readonly cluster: Cluster;
+  /** Learns of all writes here. Readers ask it before they submit a call. */
+  readonly nearCache: NearCache;
   /** Learns of each write and invalidation when it begins, even if it then fails. */
   onWrite?: (key: string, effect: Effect) => void;
   readonly #abandoned = new AbandonedWrites();
@@ -44,6 +48,7 @@ export class Router implements Listener {
 
   constructor(private readonly settings: RouterSettings) {
     this.cluster = new Cluster(settings, this);
+    this.nearCache = new NearCache(this.cluster, settings);
     this.#repeats = new Repeats(this.cluster, settings);
   }
 
@@ -67,6 +72,10 @@ export class Router implements Listener {
         throw new errors.ResourceExhaustedError(message, { reason: "OVERLOADED" });
       }
       call.isDryRun = effect === Effect.Invalidation && this.cluster.mayProtect(key);
+      if (call.writesKey) {
+        this.nearCache.written(key);
+        if (this.cluster.isExact(key)) call.exactNamespace = namespaceOf(key);
+      }
       this.#pendingBytes += call.bytes;
       if (signal) call.unsubscribe = onAbort(signal, () => this.#cancel(call, signal.reason));
       this.#checking ??= setInterval(this.#scheduleCheck, CHECK_MS);
@@ -156,6 +165,10 @@ export class Router implements Listener {
     this.operation(key, { release }, Effect.None).catch(() => {}); // If this fails, the lease expires.
   }
 
+  onClose(connection: Connection): void {
+    void this.nearCache.release(connection);
+  }
+
   #route(call: Call, now: number): void {
     if (call.isSettled) return;
     if (now >= call.deadline) return this.#fail(call, this.#noteTimeout(call));
@@ -232,7 +245,11 @@ export class Router implements Listener {
     if (call.isSettled) return;
     call.isSettled = true;
     call.unsubscribe?.();
-    if (call.effect === Effect.Invalidation) this.#repeats.add(call);
+    if (call.writesKey) this.nearCache.written(call.key);
+    if (call.effect === Effect.Invalidation) {
+      this.nearCache.invalidated();
+      this.#repeats.add(call);
+    }
     if (call.effect !== Effect.None && call.isLive(0)) this.#abandoned.add(call);
     this.#pendingBytes -= call.bytes;
     if (!this.#pendingBytes) this.#onDrained?.();

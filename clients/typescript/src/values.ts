@@ -14,6 +14,16 @@ export interface Codec<T> {
   decode(data: Buffer): T;
 }
 
+/** The value of a near cache's copy, which later callers get too. */
+export interface Kept {
+  readonly data: Buffer | undefined;
+  /** Returns the data, decompressed and decoded as UTF-8. */
+  text(): string;
+}
+
+/** How the codecs of this file read a copy. Others might change or return its bytes, and so get their own. */
+const readers = new WeakMap<Codec<any>["decode"], (kept: Kept) => unknown>();
+
 /** Stores bytes as they are. */
 export const bytes: Codec<Buffer> = {
   encode(value) {
@@ -36,6 +46,9 @@ export const text: Codec<string> = {
   },
 };
 
+readers.set(bytes.decode, ({ data }) => bytes.decode(decompress(data!)));
+readers.set(text.decode, (kept) => kept.text());
+
 /**
  * Stores JSON. `validate` checks each value that is read, and throws if it is wrong, like Zod's `parse`.
  *
@@ -44,10 +57,9 @@ export const text: Codec<string> = {
  */
 export function json<T = unknown>(validate: (value: unknown) => T = (value) => value as T): Codec<T> {
   if (typeof validate !== "function") throw invalid("validate", "a function, such as schema.parse", typeof validate);
-  return {
-    encode: (value) => Buffer.from(stringify(value)),
-    decode: (data) => validate(parse(text.decode(data))),
-  };
+  const decode = (data: Buffer) => validate(parse(text.decode(data)));
+  readers.set(decode, (kept) => validate(parse(kept.text())));
+  return { encode: (value) => Buffer.from(stringify(value)), decode };
 }
 
 /** A message type of ts-proto or protobuf.js. */
@@ -132,6 +144,9 @@ export interface ValueSettings {
 
 /** A codec combined with the client's compression and size limit. */
 export class Values<T> {
+  readonly #read = (data: Buffer): T => this.codec.decode(decompress(data));
+  readonly #readKept: (kept: Kept) => T;
+
   constructor(
     private readonly codec: Codec<T>,
     private readonly settings: ValueSettings,
@@ -139,6 +154,7 @@ export class Values<T> {
     if (typeof codec?.encode !== "function" || typeof codec.decode !== "function") {
       throw invalid("codec", "an object with encode and decode, such as json()", typeof codec);
     }
+    this.#readKept = (readers.get(codec.decode) as (kept: Kept) => T) ?? (({ data }) => this.#read(Buffer.from(data!)));
   }
 
   encode(value: T): Buffer {
@@ -160,16 +176,23 @@ export class Values<T> {
   }
 
   /** Returns undefined if there is no data. Throws an UndecodableValueError. */
-  readonly decode = (data: Buffer | undefined): T | undefined => {
+  readonly decode = (data: Buffer | undefined): T | undefined => data && this.#checked(this.#read, data);
+
+  /** Like `decode`. The result shares nothing with the copy that a caller could change. */
+  decodeKept(kept: Kept): T | undefined {
+    return kept.data && this.#checked(this.#readKept, kept);
+  }
+
+  #checked<S>(read: (source: S) => T, source: S): T {
     try {
-      const value = data && this.codec.decode(decompress(data));
-      if (!isPromise(value)) return value;
+      const value = read(source);
+      if (typeof value !== "object" || !isPromise(value)) return value;
       value.catch(() => {});
       throw new TypeError("the codec or its validator is async, which it must not be");
     } catch (cause) {
       throw new UndecodableValueError(`the value cannot be decoded: ${cause}`, { cause });
     }
-  };
+  }
 
   /** For a caller that can load the value again: reports an error, and returns undefined. */
   tryDecode(data: Buffer | undefined): T | undefined {

@@ -79,10 +79,15 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
         tls: request.ca_file && { ca: readFileSync(request.ca_file) },
         token: request.token,
         isOutage: predicate(request),
+        nearCache: request.near_cache
+          ? { prefixes: request.near_cache.prefixes, maxBytes: request.near_cache.max_bytes }
+          : (request.near_cache ?? undefined),
       });
       return null;
     case "close":
       return cache.close();
+    case "near_cache":
+      return cache.nearCacheStats();
     case "get":
       return cache.get(key, options);
     case "set":
