@@ -28,6 +28,10 @@ func Typed[T any](client *Client) Cache[T] { return WithCodec(client, jsonCodec[
 // Proto returns a view that stores messages in protobuf's binary format, as in Proto[*userpb.User](client).
 func Proto[M proto.Message](client *Client) Cache[M] { return WithCodec(client, protoCodec[M]{}) }
 
+// Text returns a view that stores the bytes of strings as they are. Nobody can change a string, so its hits in the
+// [NearCache] copy nothing, unless the value is compressed.
+func Text(client *Client) Cache[string] { return WithCodec(client, plainText{}) }
+
 // WithCodec returns a view that stores values in the codec's format.
 func WithCodec[T any](client *Client, codec Codec[T]) Cache[T] { return Cache[T]{client, codec} }
 
@@ -52,6 +56,11 @@ func (protoCodec[M]) Decode(data []byte) (message M, err error) {
 	message = message.ProtoReflect().Type().New().Interface().(M)
 	return message, proto.Unmarshal(data, message)
 }
+
+type plainText struct{}
+
+func (plainText) Encode(value string) ([]byte, error) { return []byte(value), nil }
+func (plainText) Decode(data []byte) (string, error)  { return string(data), nil }
 
 type plainBytes struct{}
 

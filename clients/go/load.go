@@ -101,6 +101,7 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 	}
 	if held := c.client.cluster.copyOf(ctx, key, true); held != nil {
 		if value, err := c.decodeCopy(held); err == nil || err == ErrNotFound { // An undecodable value is replaced below.
+			o.recycle()
 			return value, err
 		}
 	}

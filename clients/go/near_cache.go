@@ -1,7 +1,6 @@
 package cacheservice
 
 import (
-	"bytes"
 	"context"
 	"reflect"
 	"slices"
@@ -119,14 +118,18 @@ func (c Cache[T]) decodeCopy(held *near.Copy) (value T, err error) {
 	if err := missingValue(held.Outcome); err != nil {
 		return value, err
 	}
+	if _, isText := any(c.codec).(plainText); isText && !envelope.HasMarker(held.Value) {
+		*any(&value).(*string) = held.Value
+		return value, nil
+	}
 	_, isJSON := c.codec.(jsonCodec[T]) // Other codecs may get different values of one type from the same bytes.
 	decoded := held.Decoded()
 	if shared, ok := decoded.(*T); ok && isJSON {
 		return *shared, nil
 	}
-	value, err = c.decode(bytes.Clone(held.Value)) // A codec may keep it.
+	value, err = c.decode([]byte(held.Value))
 	if t := reflect.TypeFor[T](); err == nil && isJSON && decoded == nil && isImmutable(t) {
-		text, _ := envelope.Unwrap(held.Value) // Its strings are no longer than that.
+		text, _ := envelope.Unwrap([]byte(held.Value)) // Its strings are no longer than that.
 		held.KeepDecoded(ptr(value), int(t.Size())+len(text))
 	}
 	return value, err

@@ -3,6 +3,7 @@ package cacheservice
 import (
 	"math"
 	"strings"
+	"sync"
 	"time"
 
 	driver "cacheservice/driver/v1"
@@ -71,8 +72,16 @@ func condition(apply func(*driver.SetRequest)) Option {
 	return func(o *options) { o.conditions = append(o.conditions, apply) }
 }
 
+// spareOptions saves the hits of the near cache an allocation. They parse their options only to check them.
+var spareOptions = sync.Pool{New: func() any { return new(options) }}
+
+func (o *options) recycle() {
+	*o = options{}
+	spareOptions.Put(o)
+}
+
 func parseOptions(list []Option) (*options, error) {
-	o := &options{}
+	o := spareOptions.Get().(*options)
 	for _, apply := range list {
 		if apply == nil {
 			return nil, invalid("option", "an Option", "nil")

@@ -36,14 +36,17 @@ def test_the_fake_and_a_cluster_pass_the_same_tests(cluster: ProcessCluster) -> 
     race = ["-race"] if os.environ.get("SOAK") else []
     go("vet", "./...")
     target = ",".join(cluster.addresses)
-    packages = ".", "./grpccache", "./example/..."
+    packages = ".", "./grpccache", "./internal/near", "./example/..."
     output = go("test", "-v", "-vet=off", "-count=1", *race, *packages, CACHESERVICE_TARGET=target)
     assert "--- PASS: TestValues/cluster" in output
     assert run([f"{go('env', 'GOROOT').strip()}/bin/gofmt", "-l", "."], CLIENT, None, BUILD_SECONDS) == ""
 
 
-def test_the_sdk_reads_the_interceptors_metrics() -> None:
-    assert "--- PASS: TestMetrics" in go("test", "-C", "internal/metricstest", "-v", "-vet=off", "-count=1")
+def test_the_sdk_reads_the_metrics(cluster: ProcessCluster) -> None:
+    arguments = "test", "-C", "internal/metricstest", "-v", "-vet=off", "-count=1"
+    output = go(*arguments, CACHESERVICE_TARGET=cluster.addresses[0])
+    assert "--- PASS: TestMetrics" in output
+    assert "--- PASS: TestNearCacheMetrics" in output
 
 
 def test_the_stubs_are_up_to_date(tool: Callable[[str], str], tmp_path: Path) -> None:

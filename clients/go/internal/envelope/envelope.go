@@ -32,10 +32,16 @@ func Wrap(data []byte, above int) []byte {
 			return buffer.Bytes()
 		}
 	}
-	if bytes.HasPrefix(data, compressed) || bytes.HasPrefix(data, unchanged) {
+	if HasMarker(data) {
 		return slices.Concat(unchanged, data)
 	}
 	return data
+}
+
+// HasMarker reports whether the data starts with a marker. Without one, stored bytes are the value itself.
+func HasMarker[T string | []byte](data T) bool {
+	start := data[:min(len(data), len(compressed))]
+	return string(start) == string(compressed) || string(start) == string(unchanged)
 }
 
 // Unwrap reverses Wrap. It fails for bytes that Wrap cannot have produced.

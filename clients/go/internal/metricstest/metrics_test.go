@@ -1,4 +1,4 @@
-// Package metricstest reads the interceptor's metrics through OpenTelemetry's SDK. It is a module of its own, so that
+// Package metricstest reads the client's metrics through OpenTelemetry's SDK. It is a module of its own, so that
 // the client's users do not depend on the SDK.
 package metricstest
 

@@ -26,10 +26,10 @@ type pool struct {
 
 var processPool = &pool{maxBytes: processBytes}
 
-// Copy is the result of a read. Callers must not change it.
+// Copy is the result of a read.
 type Copy struct {
 	Outcome pb.GetOutcome // HIT, ABSENT or MISS.
-	Value   []byte
+	Value   string
 
 	key       string
 	stream    *stream
@@ -80,7 +80,7 @@ func (c *Cache) add(held *Copy) bool {
 	if old := c.find(held.key); old != nil {
 		c.drop(old)
 	}
-	if held.bytes = copyOverhead + len(held.key) + cap(held.Value); held.bytes > c.maxBytes {
+	if held.bytes = copyOverhead + len(held.key) + len(held.Value); held.bytes > c.maxBytes {
 		return false
 	}
 	c.makeRoom(held.bytes)

@@ -252,7 +252,7 @@ func (s *stream) keep(r *request, key string, granted *driver.Copy) bool {
 		return false
 	}
 	held := &Copy{
-		Outcome: found.Outcome, Value: found.Value,
+		Outcome: found.Outcome, Value: string(found.Value),
 		key: key, stream: s, kind: kindOf(granted.Exact), askedAt: r.askedAt, lasts: forever,
 	}
 	if granted.KeepMs > 0 {
