@@ -23,6 +23,7 @@ parser.add_argument("-cache")
 parser.add_argument("-valkey")
 parser.add_argument("-ttl", type=int)
 parser.add_argument("-query-ms", type=float)
+parser.add_argument("-bytes", type=int, default=500)
 options = parser.parse_args()
 policies = {"shop.Catalog.GetProduct": CachePolicy(key="product:{id}", public=True, ttl_seconds=options.ttl)}
 queries = []
@@ -30,7 +31,7 @@ queries = []
 
 def row(request):
     queries.append(request.id)
-    return pb.Product(id=request.id, name="Teapot", description="x" * 500)
+    return pb.Product(id=request.id, name="Teapot", description="x" * options.bytes)
 
 
 class Catalog(services.CatalogServicer):

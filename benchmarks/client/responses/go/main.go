@@ -31,6 +31,7 @@ var (
 	valkey  = flag.String("valkey", "", "serve with cache-aside, and this Valkey")
 	ttl     = flag.Float64("ttl", 3_600, "the time to live, in seconds")
 	queryMs = flag.Float64("query-ms", 0, "how long a query takes")
+	size    = flag.Int("bytes", 500, "the length of a product's description")
 	target  = flag.String("call", "", "call the server at this address")
 	calls   = flag.Int("n", 10_000, "the number of sequential calls that are timed")
 )
@@ -43,7 +44,7 @@ type catalog struct {
 func (c *catalog) GetProduct(_ context.Context, request *pb.GetProductRequest) (*pb.Product, error) {
 	c.queries.Add(1)
 	time.Sleep(time.Duration(*queryMs * float64(time.Millisecond)))
-	return &pb.Product{Id: request.Id, Name: "Teapot", Description: strings.Repeat("x", 500)}, nil
+	return &pb.Product{Id: request.Id, Name: "Teapot", Description: strings.Repeat("x", *size)}, nil
 }
 
 func (c *catalog) CountQueries(context.Context, *pb.GetProductRequest) (*pb.Product, error) {
