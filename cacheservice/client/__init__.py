@@ -26,6 +26,7 @@ from cacheservice.client.sync.client import SyncClient
 from cacheservice.client.sync.generated import SyncHash, SyncSortedSet, SyncUnsortedSet, SyncValueList
 from cacheservice.client.sync.locks import SyncLock
 from cacheservice.client.sync.topics import SyncSubscription
+from cacheservice.client.tenants import Tenants
 from cacheservice.client.topics import Subscription, TopicGap, TopicMessage
 from cacheservice.client.values.codecs import Codec, JsonCodec, MsgspecCodec, PickleCodec, ProtobufCodec
 from cacheservice.client.values.results import (
@@ -76,6 +77,7 @@ __all__ = [
     "SyncSubscription",
     "SyncUnsortedSet",
     "SyncValueList",
+    "Tenants",
     "Tls",
     "TopicGap",
     "TopicMessage",

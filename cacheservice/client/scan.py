@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Generic, Self
 
 from cacheservice.client.values.arguments import checked_text
@@ -14,6 +14,10 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.v1 import cache_pb2 as pb
 
 PAGE_SIZE = 1_000
+
+
+def _all_entries(page: driver_pb2.ScanResponse) -> Iterable[driver_pb2.EntryInfo]:
+    return page.entries
 
 
 class _Pages(Generic[Value]):
@@ -31,6 +35,8 @@ class _Pages(Generic[Value]):
         self._entries: deque[driver_pb2.EntryInfo] = deque()
         self.unreachable: tuple[str, ...] = ()
         """Nodes whose entries may be missing so far."""
+        self.entries_of: Callable[[driver_pb2.ScanResponse], Iterable[driver_pb2.EntryInfo]] = _all_entries
+        """A view with tenants replaces it, to select and rename entries."""
 
     @property
     def next(self) -> pb.ScanRequest | None:
@@ -44,7 +50,7 @@ class _Pages(Generic[Value]):
 
     def add_page(self, page: driver_pb2.ScanResponse) -> None:
         """Accepts a page. Its entries are decoded one at a time as the caller iterates."""
-        self._entries.extend(page.entries)
+        self._entries.extend(self.entries_of(page))
         self._token = page.next_page_token or None
         self.unreachable = tuple(page.unreachable)
 

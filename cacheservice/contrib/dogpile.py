@@ -131,6 +131,11 @@ class CacheServiceBackend(BytesBackend):
     deserializer = staticmethod(unpickled)
 
     def __init__(self, arguments: BackendArguments) -> None:
+        if "tenants" in arguments:  # Ignoring it would mix their values.
+            raise ValidationError(
+                "a region shares the lock of each key among its callers, so it cannot have 'tenants': put the"
+                " tenant into its keys, or use `cached` of a client's `with_tenants`"
+            )
         self._format = _format_of_region()
         self._secrets = [] if self._format is Format.DATA else _checked_secrets(arguments.get("secret"))
         options = {name: value for name, value in arguments.items() if name in _CLIENT_OPTIONS}

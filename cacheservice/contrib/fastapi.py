@@ -26,7 +26,8 @@ from starlette.types import Scope
 
 from cacheservice.client.loading.read_through import load_options
 from cacheservice.client.spelling import shorten_tag
-from cacheservice.client.values.arguments import Duration, check_iterable, checked_milliseconds
+from cacheservice.client.tenants import Tenants
+from cacheservice.client.values.arguments import Duration, check_iterable, check_option, checked_milliseconds
 from cacheservice.contrib.refusals import retry_after
 from cacheservice.contrib.response_cache.exchange import Exchange, warn_once
 from cacheservice.contrib.response_cache.hooks import (
@@ -91,6 +92,10 @@ class ResponseCache:
     INCIDENTAL_HEADERS to share responses between browsers. Raises ValueError for Authorization and Cookie:
     see `shared` of `cached`.
 
+    With `tenants`, each tenant has responses and tags of its own, also on routes with `shared=True`. The
+    tenant is taken after the dependencies have run, and a request without one bypasses the cache. The
+    prefixes that all tenants share are the namespace and a path, as in "http:/plans", or those of tags.
+
     `is_outage` gets the route's exception, or an HTTPException for a response with an error's status. If the
     server sends no lifespan events, add the middleware last.
     """
@@ -107,8 +112,11 @@ class ResponseCache:
         *,
         namespace: str = "http",
         ignore_headers: Iterable[str] = (),
+        tenants: Tenants | None = None,
         **options: Any,
     ) -> None:
+        check_option("tenants", tenants, Tenants)
+        self._tenants = tenants
         check_iterable("ignore_headers", ignore_headers)
         ignored = header_names("ignore_headers", ignore_headers)
         if ignored & CREDENTIALS:
@@ -221,6 +229,8 @@ class ResponseCache:
         return await self._invalidate(shorten_tag(tag))
 
     async def _invalidate(self, tag: str) -> bool:
+        if self._tenants is not None:
+            tag = self._tenants.scope().tag(tag)
         return await self._shared.invalidate_tag(tag, f"{self._namespace}:")
 
     def _policy(
@@ -241,7 +251,14 @@ class ResponseCache:
         max_age_ms = 0 if max_age is None else checked_milliseconds("max_age", max_age)
         names = header_names("vary", vary)
         return Policy(
-            self._shared, self._namespace, options, names, self._ignored, shared, max_age_ms // 1_000
+            self._shared,
+            self._namespace,
+            options,
+            names,
+            self._ignored,
+            shared,
+            max_age_ms // 1_000,
+            self._tenants,
         )
 
 

@@ -15,7 +15,9 @@ from sqlalchemy.util import await_only
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.loading.call_keys import CallKeys
+from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.spelling import throwaway_key
+from cacheservice.client.tenant_view import stored_load, without_tenants
 from cacheservice.client.values.arguments import checked_texts
 from cacheservice.client.values.keys import checked_keys
 from cacheservice.contrib.isolation import Isolation, has_begun
@@ -55,7 +57,16 @@ class SessionCache:
 
     def __init__(self, cache: Client[Any] | SyncClient[Any]) -> None:
         self._cache = cache
-        self._removals = TaskRemovals(cache) if isinstance(cache, Client) else ThreadRemovals(cache)
+        plain, self._tenants = without_tenants(cache)
+        self._removals = TaskRemovals(plain) if isinstance(plain, Client) else ThreadRemovals(plain)
+
+    def _stored(self, keys: Iterable[str], tags: Iterable[str]) -> tuple[list[str], tuple[str, ...]]:
+        """Names entries now, since a removal may run when another tenant is the current one."""
+        keys, tags = checked_keys(keys), checked_texts("tags", tags, "tag")
+        if self._tenants is None:
+            return keys, tags
+        scope = self._tenants.scope()
+        return checked_keys(map(scope.key, keys)), scope.tags(tags)
 
     def invalidate(self, session: Any, *keys: str, tags: Iterable[str] = ()) -> None:
         """Removes the keys, and the entries with the tags, when the session's transaction has ended.
@@ -65,7 +76,7 @@ class SessionCache:
         A server or a job worker repeats a removal that fails. Any other process gets the error from its
         `commit`, although the database has committed.
         """
-        own, named = _session(session), (checked_keys(keys), checked_texts("tags", tags, "tag"))
+        own, named = _session(session), self._stored(keys, tags)
         if not own.in_transaction():  # The change may have been committed already, or may be still to come.
             own.begin()
             self._remove(Outdated().add(*named), may_await=False)
@@ -100,13 +111,19 @@ class SessionCache:
         def call(*arguments: Any, **keywords: Any) -> Any:
             if self._removals:
                 bound = keys.call(arguments, keywords)
-                if self._removals.covers(bound.key, keys.tags(bound)):
+                if self._is_outdated(bound.key, keys.tags(bound)):
                     own = functools.partial(keys.function, *bound.arguments, **bound.keywords)
                     loader = _keep_async if isinstance(self._cache, Client) else _keep
                     return self._cache.get_or_load(throwaway_key(bound.key), functools.partial(loader, own))
             return cached(*arguments, **keywords)
 
         return call
+
+    def _is_outdated(self, key: str, tags: tuple[str, ...]) -> bool:
+        if self._tenants is not None:
+            key, options = stored_load(self._tenants.scope(), key, CachingOptions(tags=tags))
+            tags = options.tags
+        return self._removals.covers(key, tags)
 
     def _remove(self, outdated: Outdated, *, may_await: bool = True, may_raise: bool = True) -> None:
         if isinstance(self._removals, TaskRemovals):

@@ -13,13 +13,14 @@ from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.error import HTTPError
 
-from cacheservice import Client, JsonCodec, NearCache, Tls, recently_changed
+from cacheservice import Client, JsonCodec, NearCache, Tenants, Tls, recently_changed
 from cacheservice.client.locks import Lock
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument
 from cacheservice.v1.cache_pb2 import Attempt
 from clients.conformance.adapter import MAX_LINE_BYTES
 
 _request_id: ContextVar[int] = ContextVar("request_id")
+_tenant: ContextVar[str] = ContextVar("tenant")
 
 
 class LoaderError(Exception):
@@ -74,7 +75,10 @@ class Operations:
             options["near_cache"] = NearCache(asked["max_bytes"], tuple(asked["prefixes"]))
         self._token_file.write_text(token)
         tls = Tls(ca_file, token=self._token_file if token else None) if ca_file else None
+        tenants = options.pop("tenants", None)
         self.cache = Client(codec=JsonCodec(), tls=tls, **options)
+        if tenants is not None:
+            self.cache = self.cache.with_tenants(Tenants(_tenant, tenants["shared"]))
 
     async def near_cache(self) -> dict[str, int]:
         return self.cache.near_cache_stats._asdict()
@@ -91,6 +95,9 @@ class Operations:
 
     async def invalidate_prefix(self, prefix: str, **options: Any) -> int:
         return (await self.cache.invalidate_prefix(prefix, **options)).removed
+
+    async def invalidate_tenant(self, name: str) -> int:
+        return (await self.cache.invalidate_tenant(name)).removed
 
     async def rate_limit(self, **arguments: Any) -> dict[str, int]:
         decision = await self.cache.rate_limit(**arguments)
@@ -180,6 +187,7 @@ class Operations:
 async def _respond(operations: Operations, request: dict[str, Any]) -> None:
     call, name = request.pop("id"), request.pop("op")
     _request_id.set(call)
+    _tenant.set(request.pop("tenant", ""))
     for duration in [field for field in request if field.endswith("_ms")]:
         request[duration.removesuffix("_ms")] = request.pop(duration) / 1_000
     if "if_version" in request:

@@ -19,6 +19,7 @@ from cacheservice.ring import position_of
 from cacheservice.v1 import cluster_pb2 as pb
 from clients.conformance.adapter import COMPRESS_ABOVE
 from clients.conformance.responses.vectors import key_vectors, response_vectors
+from clients.conformance.tenant_vectors import tenant_vectors
 
 Steps = list[tuple[float, str, int, int]]
 
@@ -203,6 +204,7 @@ def files() -> dict[Path, str]:
         FOLDER / "origin.json": text(origin_vectors()),
         FOLDER / "errors.json": text(error_vectors()),
         FOLDER / "keys.json": text(key_vectors()),
+        FOLDER / "tenants.json": text(tenant_vectors()),
         FOLDER / "responses.json": text(response_vectors()),
     }
 

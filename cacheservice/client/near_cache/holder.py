@@ -15,6 +15,7 @@ from cacheservice.client.near_cache.copies import Copies
 from cacheservice.client.near_cache.option import NearCacheOption, cached_prefixes
 from cacheservice.client.near_cache.popularity import ReadCounts
 from cacheservice.client.near_cache.stream import HoldStream, StreamLease, Wanted
+from cacheservice.client.tenants import has_prefix
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed
 from cacheservice.telemetry.otel import untraced_context
 from cacheservice.util.futures import UPKEEP
@@ -43,6 +44,8 @@ class Holder:
         self.copies = Copies(option.max_bytes if option else None)
         self._is_declined = option is False
         self._own = self._prefixes = cached_prefixes(option)
+        self._may_hide_tenants = any(prefix.partition(":")[2] for prefix in self._own)
+        """Whether a prefix goes beyond its namespace, where a stored key has its tenant."""
         self._exceptions: tuple[str, ...] | None = None
         """If all keys are exact by default, the prefixes of those that are not."""
         self.is_on = len(self._own) > 0
@@ -67,7 +70,11 @@ class Holder:
 
     def covers(self, key: str) -> bool:
         exceptions = self._exceptions
-        return key.startswith(self._prefixes) or (exceptions is not None and not key.startswith(exceptions))
+        return (
+            key.startswith(self._prefixes)
+            or (exceptions is not None and not key.startswith(exceptions))
+            or (self._may_hide_tenants and has_prefix(key, self._own))
+        )
 
     def plan(self, reads: Iterable[Wanted], placement: Placement | None) -> Plan:
         """Counts reads that no copy has served. Returns what to ask for before they take the ordinary way."""

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from cacheservice.client.near_cache.copies import ABSENT, NO_LEASE, Copies, Copy, Lease, wall_time
 from cacheservice.client.near_cache.popularity import ReadCounts
+from cacheservice.client.tenants import has_prefix
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_HIT, GET_OUTCOME_MISS
@@ -175,7 +176,7 @@ class HoldStream:
 
     def _keep(self, request: _Request, read: Wanted, granted: pb.Copy) -> None:
         key, copies = read.key, self._copies
-        if not (granted.HasField("result") and (granted.exact or key.startswith(self._prefixes))):
+        if not (granted.HasField("result") and (granted.exact or has_prefix(key, self._prefixes))):
             self._counts.back_off(key, read.name)
             return
         self._counts.restart(key, read.name)

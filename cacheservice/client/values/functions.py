@@ -12,7 +12,7 @@ class WrongFunction(TypeError):
     """A loader or writer is not callable, or is async where it must block or vice versa. Never retried."""
 
 
-def _check_callable(function: object) -> None:
+def check_callable(function: object) -> None:
     if not callable(function):
         raise WrongFunction(
             f"a loader or writer must be a function, not {type(function).__name__}: do not call it yourself"
@@ -21,7 +21,7 @@ def _check_callable(function: object) -> None:
 
 async def call_async(function: Callable[..., Any], *arguments: Any) -> Any:
     """Calls an async function of the application. Raises TypeError if it is not async."""
-    _check_callable(function)
+    check_callable(function)
     result = function(*arguments)
     if not isawaitable(result):
         raise WrongFunction(
@@ -33,7 +33,7 @@ async def call_async(function: Callable[..., Any], *arguments: Any) -> Any:
 
 def call_sync(function: Callable[..., Any], *arguments: Any) -> Any:
     """Calls a regular function of the application. Raises TypeError if it is async."""
-    _check_callable(function)
+    check_callable(function)
     result = function(*arguments)
     if isinstance(result, Coroutine):
         result.close()

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
+from cacheservice.client.tenants import MAX_TENANT_BYTES
+
 Metadata: TypeAlias = Sequence[tuple[str, Any]]
 Headers: TypeAlias = list[tuple[str, list[bytes]]]
 
@@ -35,6 +37,14 @@ def varying(names: Sequence[str], passed_on: Metadata, context: Any) -> Headers 
         if left != seen and (seen or _is_wrapped(context)):
             headers.append((name, seen))
     return headers
+
+
+def tenant_in(name: str, passed_on: Metadata, context: Any) -> str | None:
+    """Returns the header's value. Of several, one may be the caller's own, so then there is no tenant."""
+    match varying([name], passed_on, context):
+        case [(_, [value])] if len(value) <= MAX_TENANT_BYTES and value.isascii():
+            return value.decode()
+    return None
 
 
 def _values_of(name: str, metadata: Metadata) -> list[bytes] | None:

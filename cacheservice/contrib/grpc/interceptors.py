@@ -18,12 +18,14 @@ from cacheservice.client.client import ClientHost
 from cacheservice.client.loading.executor_calls import ExecutorCalls
 from cacheservice.client.sync.client import SyncClientHost, blocking_twin
 from cacheservice.client.sync.nodes import run_to_completion
+from cacheservice.client.tenant_view import without_tenants
+from cacheservice.client.tenants import Tenants
 from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.contrib.grpc import metrics
 from cacheservice.contrib.grpc.handlers import BlockingContext, Pairs, Reply, time_left
-from cacheservice.contrib.grpc.headers import Metadata
+from cacheservice.contrib.grpc.headers import Metadata, tenant_in
 from cacheservice.contrib.grpc.policies import CachedMethod, Policy, methods_of
-from cacheservice.contrib.grpc.responses import AsyncRun, Invalidations, Reads, Run
+from cacheservice.contrib.grpc.responses import AsyncRun, Invalidations, Reads, Run, ScopeOf
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 
@@ -40,6 +42,10 @@ class CacheInterceptor(grpc.ServerInterceptor):
     that you cannot change: it maps full names such as "shop.Catalog.GetProduct" to a `CachePolicy` or an
     `InvalidationPolicy`, which replaces the method's options. Raises ValueError if a policy breaks a rule.
 
+    Tenants have keys and tags of their own if the client is a view from `with_tenants`, or if `tenant_header`
+    names a header that your authentication sets. Without a tenant, a call bypasses the cache, or fails with
+    FAILED_PRECONDITION before its handler runs if it would invalidate.
+
     Only the response message is stored. A handler's headers, trailers and compression apply to its own call,
     and the headers are sent when it has ended, so an interceptor that sends its own afterwards must come
     after this one. If earlier interceptors leave the call details and the context with different headers,
@@ -47,11 +53,16 @@ class CacheInterceptor(grpc.ServerInterceptor):
     """
 
     def __init__(
-        self, client: SyncClient[Any], *modules: ModuleType, policies: Mapping[str, Policy] | None = None
+        self,
+        client: SyncClient[Any],
+        *modules: ModuleType,
+        policies: Mapping[str, Policy] | None = None,
+        tenant_header: str = "",
     ) -> None:
         if not isinstance(client, SyncClient):
             raise TypeError("CacheInterceptor needs a SyncClient; for grpc.aio, use AsyncCacheInterceptor")
-        self._threads = _Threads(client, modules, policies or {})
+        client, tenants = without_tenants(client)
+        self._threads = _Threads(client, modules, policies or {}, _scope_of(tenants, tenant_header))
 
     def intercept_service(self, continuation: Callable[..., Any], handler_call_details: Any) -> Any:
         method, metadata = self._threads.method_of(handler_call_details)
@@ -73,12 +84,19 @@ class AsyncCacheInterceptor(grpc.aio.ServerInterceptor):
     """
 
     def __init__(
-        self, client: Client[Any], *modules: ModuleType, policies: Mapping[str, Policy] | None = None
+        self,
+        client: Client[Any],
+        *modules: ModuleType,
+        policies: Mapping[str, Policy] | None = None,
+        tenant_header: str = "",
     ) -> None:
         if not isinstance(client, Client):
             raise TypeError("AsyncCacheInterceptor needs a Client; for threads, use CacheInterceptor")
+        client, tenants = without_tenants(client)
         self._client, self._host = client, ClientHost(client)
-        self._threads = _Threads(blocking_twin(client), modules, policies or {})
+        self._threads = _Threads(
+            blocking_twin(client), modules, policies or {}, _scope_of(tenants, tenant_header)
+        )
         self._invalidating: set[asyncio.Task[Reply | None]] = set()
 
     async def intercept_service(
@@ -107,9 +125,16 @@ class AsyncCacheInterceptor(grpc.aio.ServerInterceptor):
         return await _send_async(context, *answer)
 
     async def _change(
-        self, method: Invalidations, _: Metadata, handler: Callable[..., Any], request: Any, context: Any
+        self,
+        method: Invalidations,
+        metadata: Metadata,
+        handler: Callable[..., Any],
+        request: Any,
+        context: Any,
     ) -> Any:
-        invalidation, reply = method.of_request(request), None
+        if isinstance(invalidation := method.of_call(metadata, request, context), Reply):
+            return await _send_async(context, invalidation)
+        reply = None
         try:
             with ExecutorCalls() as calls:
                 reply = await AsyncRun(handler, request, context).execute()
@@ -130,21 +155,25 @@ class _Threads:
     """The methods that have a policy, and how their handlers are served in threads."""
 
     def __init__(
-        self, client: SyncClient[Any], modules: Sequence[ModuleType], policies: Mapping[str, Policy]
+        self,
+        client: SyncClient[Any],
+        modules: Sequence[ModuleType],
+        policies: Mapping[str, Policy],
+        scope_of: ScopeOf | None,
     ) -> None:
         self._client, self._host = client, SyncClientHost(client)
         self.pending = FailedWrites(client, self._host.loads.circuit)
         self.methods: dict[str, Reads | Invalidations] = {
-            path: Reads(path, method, self._host.values, self.pending)
+            path: Reads(path, method, self._host.values, self.pending, scope_of)
             if isinstance(method, CachedMethod)
-            else Invalidations(path, method, self.pending, self._host)
+            else Invalidations(path, method, self.pending, self._host, scope_of)
             for path, method in methods_of(modules, policies).items()
         }
         metrics.QUEUES.add(self.pending)
 
     def method_of(self, details: Any) -> tuple[Reads | Invalidations | None, Metadata]:
         """Also returns the call's metadata, before later interceptors can change it."""
-        if not isinstance(method := self.methods.get(details.method), Reads):
+        if (method := self.methods.get(details.method)) is None:
             return method, ()
         metadata = details.invocation_metadata or ()
         return method, tuple(metadata.items() if isinstance(metadata, dict) else metadata)
@@ -161,7 +190,9 @@ class _Threads:
             run = Run(handler, request, context)
             answer = method.answer(self._host.loading(), run, metadata, request, context)
             return _send(context, *self._host.run_loading(answer))
-        invalidation, recorder = method.of_request(request), BlockingContext(context)
+        if isinstance(invalidation := method.of_call(metadata, request, context), Reply):
+            return _send(context, invalidation)
+        recorder = BlockingContext(context)
         try:
             recorder.run(handler, request)
         finally:
@@ -181,6 +212,13 @@ class _Threads:
     def close(self) -> None:
         self.finish()
         self._client.close()
+
+
+def _scope_of(tenants: Tenants | None, header: str) -> ScopeOf | None:
+    if header:
+        known, name = tenants or Tenants(), header.lower()
+        return lambda metadata, context: known.scope_of(tenant_in(name, metadata, context))
+    return None if tenants is None else lambda _metadata, _context: tenants.scope()
 
 
 def _replacing(handler: Handler, behavior: Callable[..., Any]) -> Handler:

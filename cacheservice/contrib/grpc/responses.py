@@ -26,6 +26,8 @@ from cacheservice.client.loading.read_through import ReadThrough, load_options
 from cacheservice.client.loading.waiting import LoadCall
 from cacheservice.client.spelling import throwaway_key
 from cacheservice.client.sync.client import SyncClientHost
+from cacheservice.client.tenant_view import stored_load
+from cacheservice.client.tenants import Scope
 from cacheservice.client.values.values import Values
 from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.contrib.grpc import metrics
@@ -34,7 +36,7 @@ from cacheservice.contrib.grpc.headers import Metadata
 from cacheservice.contrib.grpc.policies import CachedMethod, InvalidatingMethod, Invalidation
 from cacheservice.contrib.grpc.shapes import ResponseCodec
 from cacheservice.contrib.refusals import retry_after
-from cacheservice.errors import CacheServiceError, DeadlineExceeded, LoadFailed
+from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, LoadFailed
 from cacheservice.keys import namespace_of
 from cacheservice.util import exits
 
@@ -62,6 +64,10 @@ _ANY_NAMESPACE: Final = "NAMESPACE:"
 _log = logging.getLogger(__name__)
 
 
+ScopeOf = Callable[[Metadata, Any], Scope]
+"""Finds the tenant of a call, given its metadata and its context."""
+
+
 class _CallerLeft(BaseException):
     """Gives a load up without a value or a failure, so that a waiting caller is next."""
 
@@ -69,8 +75,15 @@ class _CallerLeft(BaseException):
 class Reads:
     """Answers the calls of one cached method."""
 
-    def __init__(self, path: str, method: CachedMethod, values: Values[Any], pending: FailedWrites) -> None:
-        self._method, self._pending = method, pending
+    def __init__(
+        self,
+        path: str,
+        method: CachedMethod,
+        values: Values[Any],
+        pending: FailedWrites,
+        scope_of: ScopeOf | None,
+    ) -> None:
+        self._method, self._pending, self._scope_of = method, pending, scope_of
         codec = ResponseCodec(method.descriptor.output_type)
         self._response, self._values = codec.type, values.with_codec(codec)
         policy = method.policy
@@ -89,7 +102,9 @@ class Reads:
     ) -> tuple[Reply, tuple[str, str]]:
         """Returns what the call ends with, and the header that says where that is from."""
         key = self._method.key(request, metadata, context)
-        found = None if key is None else await self._through_cache(loading, run, key, request, context)
+        found = (
+            None if key is None else await self._through_cache(loading, run, key, metadata, request, context)
+        )
         reply, outcome = found or (await run.execute(), "bypass")
         if not reply.has_status and (seconds := retry_after(reply.error)):
             reply, outcome = _refusal(seconds), "refused"
@@ -101,13 +116,21 @@ class Reads:
         return reply, (HEADER, STATUSES[outcome])
 
     async def _through_cache(
-        self, loading: ReadThrough, run: Run, key: str, request: Any, context: Any
+        self, loading: ReadThrough, run: Run, key: str, metadata: Metadata, request: Any, context: Any
     ) -> tuple[Reply, str] | None:
         """Returns None if the cache refuses to be used."""
         options, left = self._options, partial(time_left, context)
         if tags := self._method.tags(request):
             options = replace(options, tags=tags)
-        if self._pending.covers(key, tags):
+        if self._scope_of is not None:
+            try:
+                if not (scope := self._scope_of(metadata, context)).has(key):
+                    return None
+                key, options = stored_load(scope, key, options)
+            except InvalidArgument as error:
+                self._warn(error)
+                return None
+        if self._pending.covers(key, options.tags):
             key, options = throwaway_key(key), replace(options, cache_if=lambda _: False)
         try:
             response = await loading.get_one(
@@ -225,13 +248,30 @@ class Invalidations:
     """Removes what the calls of one invalidating method may have changed."""
 
     def __init__(
-        self, path: str, method: InvalidatingMethod, pending: FailedWrites, host: SyncClientHost[Any]
+        self,
+        path: str,
+        method: InvalidatingMethod,
+        pending: FailedWrites,
+        host: SyncClientHost[Any],
+        scope_of: ScopeOf | None,
     ) -> None:
-        self.of_request = method.invalidation
+        self._method, self._scope_of = method, scope_of
         self._pending, self._host = pending, host
         self._scheduled: dict[object, Invalidation] = {}
         """Those that are to be repeated, by the names of their jobs."""
         self._counts = metrics.counts_of(metrics.INVALIDATIONS, path, ("done", "deferred", "skipped"))
+
+    def of_call(self, metadata: Metadata, request: Any, context: Any) -> Invalidation | Reply:
+        """Returns what to remove, or the reply to a call that must not run because it has no tenant."""
+        named = self._method.invalidation(request)
+        if self._scope_of is None:
+            return named
+        try:
+            scope = self._scope_of(metadata, context)
+            return Invalidation([*map(scope.key, named.keys)], [*map(scope.tag, named.tags)])
+        except InvalidArgument as error:
+            text = f"the call's cached responses cannot be invalidated: {error.message}"
+            return Reply(code=grpc.StatusCode.FAILED_PRECONDITION, details=text, is_aborted=True)
 
     async def after(
         self,

@@ -23,6 +23,7 @@ from starlette.types import Message, Scope, Send
 
 from cacheservice.client.loading.error_kinds import ANSWER, ErrorKind, error_kind
 from cacheservice.client.loading.load import CachingOptions, Load
+from cacheservice.client.tenant_view import stored_load
 from cacheservice.contrib.response_cache.inputs import CLIENT, Inputs
 from cacheservice.contrib.response_cache.policy import (
     CACHE_HEADERS,
@@ -39,7 +40,7 @@ from cacheservice.contrib.response_cache.stored_response import (
     private_reason,
     values_of,
 )
-from cacheservice.errors import LoadFailed
+from cacheservice.errors import InvalidArgument, LoadFailed
 from cacheservice.util.interruptions import raise_if_interrupted
 
 _log = logging.getLogger(__name__)
@@ -239,6 +240,14 @@ class Exchange:
         policy = lookup.policy
         key = policy.key(self.scope["path"], lookup.endpoint, lookup.requests)
         try:
+            if policy.tenants is not None:
+                if not (scope := policy.tenants.scope()).has(key):
+                    return await self._pass(lookup, key, "the request has no tenant")
+                try:
+                    key, lookup.options = stored_load(scope, key, lookup.options)
+                except InvalidArgument as error:
+                    warn_once(f"responses of {lookup.endpoint} are not cached: it is shared, unlike its tags")
+                    return await self._pass(lookup, key, f"its {error.metadata['field']} cannot be shared")
             if policy.cache.failed_writes.covers(key, lookup.options.tags):
                 return await self._pass(lookup, key, "an invalidation has not reached the cache yet")
             claim = await policy.cache.claim(key)

@@ -24,6 +24,7 @@ from starlette.types import Scope
 
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.spelling import shorten, shorten_tag, spell_tag
+from cacheservice.client.tenants import Tenants
 from cacheservice.contrib.response_cache.inputs import CLIENT, SERVER, address_of, headers_of
 from cacheservice.contrib.shared_client import SharedClient
 
@@ -103,6 +104,7 @@ class Policy:
     """Whether only the URL and `vary` are part of the key."""
     max_age: int
     """Age in seconds up to which a browser may use a response without asking."""
+    tenants: Tenants | None = None
 
     def bypass_reason(self, requests: Iterable[RequestSnapshot]) -> str:
         """Returns why the request cannot use the cache, or "" if it can."""

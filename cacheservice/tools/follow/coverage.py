@@ -54,8 +54,9 @@ class Coverage:
         shapes: defaultdict[str, set[Shape]] = defaultdict(set)
         for table, some in prefixes.items():
             for template in table.templates:
-                if template.fields and not template.is_tag and template.literals[0] in some:
-                    shapes[template.literals[0]].update(self._shapes(table, template))
+                if template.inputs and not template.is_tag and template.prefix in some:
+                    start = _after_prefix(template)
+                    shapes[template.prefix].update((*start, *rest) for rest in self._shapes(table, template))
         whole.update(prefix for prefix, each in shapes.items() if any(map(_is_anything, each)))
         filtered = [prefix for prefix in shapes if not prefix.startswith(tuple(whole))]
         return whole.union(*(_packed(prefix, sorted(shapes[prefix], key=tuple)) for prefix in filtered))
@@ -76,6 +77,13 @@ class Coverage:
             return ("segment",), ()
         types, words = self._types[table, field], self._words[table, field]
         return (("text",), ()) if "text" in types else (tuple(sorted(types)), tuple(sorted(words)))
+
+
+def _after_prefix(template: Template) -> Shape:
+    """Returns any tenant and the rest of the fixed text, if a column names the tenant."""
+    if not isinstance(template.tenant, Field):
+        return ()
+    return (key_filters.Field(("segment",), (), ":" + template.literals[0].partition(":")[2]),)
 
 
 def _longest(types: Iterable[str], words: Iterable[str]) -> int:

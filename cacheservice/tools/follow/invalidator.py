@@ -59,7 +59,7 @@ class Invalidator:
     def check_rights(self, tables: Collection[Table]) -> None:
         """Tries each kind of call on names that no entry has."""
         templates = [template for table in tables for template in table.templates]
-        keys = [CHECKPOINT_PREFIX, *(each.literals[0] for each in templates if not each.is_tag)]
+        keys = [CHECKPOINT_PREFIX, *(each.prefix for each in templates if not each.is_tag)]
         prefixes = {each.literals[0] for each in templates if each.is_tag}.union(
             *(t.prefixes for t in tables)
         )
@@ -152,7 +152,7 @@ class Invalidator:
         fixed = Names()
         for table in tables:
             for template in table.templates:
-                if not template.fields:
+                if not template.inputs:
                     for name in template.render({}, None):
                         fixed.add(name, is_tag=template.is_tag)
         self._call_each(invalidate, self.coverage.patterns({table: table.prefixes for table in tables}))

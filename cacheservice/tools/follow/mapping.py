@@ -7,9 +7,15 @@ Each section `[tables.NAME]` has these options. A name without a schema is looke
   tag, double the braces: `cart:{{{id}}}:items`.
 - `tags`: templates of tags to invalidate, which cost more than keys.
 - `tagged_prefixes`: the prefixes of all keys with these tags. It is required if a tag has a placeholder.
+- `tenant_column`: the column that names a row's tenant, perhaps with a format, as in "org_id:uuid". A row
+  in which it is NULL or empty invalidates its templates for all tenants.
+- `tenant_schemas`: instead, the schemas that each have this table for one tenant. It is a list if they are
+  named like their tenants, and otherwise a table from schemas to tenants.
 - `null`: the application's text for NULL, if it is not `None`.
 - `gradual_flush_seconds`: 60 by default, at most 3600, or 0 for at once. Before the first section, it applies
   to all tables.
+
+Before the first section, `shared` lists the prefixes that belong to no tenant, as in the clients' `Tenants`.
 
 A placeholder has one of these formats:
 
@@ -30,7 +36,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import product
 from string import Formatter
@@ -46,10 +52,20 @@ from cacheservice.client.spelling import (
     shorten_tag,
     spell_column,
 )
+from cacheservice.client.tenants import MARK, MAX_TENANT_BYTES, Scope, Tenants
+from cacheservice.errors import InvalidArgument
 from cacheservice.keys import to_text
 from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
 
-_OPTIONS: Final = ("keys", "tags", "tagged_prefixes", "null", "gradual_flush_seconds")
+_OPTIONS: Final = (
+    "keys",
+    "tags",
+    "tagged_prefixes",
+    "tenant_column",
+    "tenant_schemas",
+    "null",
+    "gradual_flush_seconds",
+)
 _GRADUAL_FLUSH_SECONDS: Final = 60
 _MAX_GRADUAL_FLUSH_SECONDS: Final = 3_600
 
@@ -76,6 +92,23 @@ class Template:
     is_tag: bool
     text: str = ""
     """As the mapping has it."""
+    tenant: Field | str | None = None
+    """The column that names the tenant of its entries, or that tenant."""
+
+    @property
+    def inputs(self) -> tuple[Field, ...]:
+        """What it needs of a row."""
+        return (self.tenant, *self.fields) if isinstance(self.tenant, Field) else self.fields
+
+    @cached_property
+    def prefix(self) -> str:
+        """The beginning of all of its stored names."""
+        start = self.literals[0]
+        if self.is_tag or self.tenant is None:
+            return start
+        if isinstance(self.tenant, Field):
+            return f"{start.partition(':')[0]}:{MARK}"
+        return Scope(self.tenant).own(start)
 
     @property
     def max_bytes(self) -> int:
@@ -97,8 +130,29 @@ class Template:
     def render(self, row: Mapping[str, str | None], null: str | None) -> set[str]:
         """Returns the key or tag as it is, and as `cached`, the adapters and the Redis protocol spell it.
 
-        For most rows these are the same. Raises KeyError for a missing column.
+        For most rows these are the same. Raises KeyError for a missing column or tenant.
         """
+        names = self._spellings(row, null)
+        if self.tenant is not None:
+            names = {
+                each for scope in self._scopes(row) for name in names for each in self._stored(scope, name)
+            }
+        return {each for each in names if 0 < len(each.encode()) <= self.max_bytes}
+
+    def _scopes(self, row: Mapping[str, str | None]) -> list[Scope]:
+        if not isinstance(self.tenant, Field):
+            return [Scope(self.tenant)]
+        if not (value := row[self.tenant.column]):
+            raise KeyError(self.tenant.column)  # Any tenant may have cached such a row.
+        names = self.tenant.render(value, None)
+        return [Scope(name) for name in names if 0 < len(name.encode()) <= MAX_TENANT_BYTES]
+
+    def _stored(self, scope: Scope, name: str) -> set[str]:
+        if self.is_tag:
+            return {scope.tag(name)}
+        return {stored := scope.own(name), shorten(stored, self.max_bytes)}  # Django shortens last.
+
+    def _spellings(self, row: Mapping[str, str | None], null: str | None) -> set[str]:
         if plain := self._plain_value:
             name = self.literals[0]
             for index, field in enumerate(self.fields, 1):
@@ -122,7 +176,7 @@ class Template:
             cached = bounded(self._layout.join(arguments))
             names = {name, cached, bounded(name), shorten(name), to_text(name.encode())}
             names.add(shorten(name, self.max_bytes))  # Django's.
-        return {each for each in names if 0 < len(each.encode()) <= self.max_bytes}
+        return names
 
 
 @dataclass(frozen=True, eq=False)
@@ -144,16 +198,16 @@ class Table:
 
     @property
     def columns(self) -> set[str]:
-        return {field.column for template in self.templates for field in template.fields}
+        return {field.column for template in self.templates for field in template.inputs}
 
     @property
     def prefixes(self) -> set[str]:
         """Key prefixes that cover everything which the templates with placeholders can name."""
-        keys = (each.literals[0] for each in self.templates if each.fields and not each.is_tag)
+        keys = (each.prefix for each in self.templates if each.inputs and not each.is_tag)
         return {*keys, *self.tagged_prefixes}
 
     def prefixes_of(self, template: Template) -> tuple[str, ...]:
-        return self.tagged_prefixes if template.is_tag else template.literals[:1]
+        return self.tagged_prefixes if template.is_tag else (template.prefix,)
 
 
 def parse_mapping(text: str, default_schema: str = "public") -> list[Table]:
@@ -161,17 +215,66 @@ def parse_mapping(text: str, default_schema: str = "public") -> list[Table]:
     document = tomllib.loads(text)
     sections = document.pop("tables", None)
     seconds = document.pop("gradual_flush_seconds", _GRADUAL_FLUSH_SECONDS)
+    shared = tuple(Tenants(shared=_texts(document, "shared", MAX_KEY_BYTES)).shared)
+    document.pop("shared", None)
     if document or not sections or not isinstance(sections, dict):
-        raise ValueError("expected one or more sections [tables.NAME], and at most gradual_flush_seconds")
+        raise ValueError(
+            "expected one or more sections [tables.NAME], and at most gradual_flush_seconds and shared"
+        )
     tables: dict[str, Table] = {}
     for name, options in sections.items():
         try:
-            table = _table(name, options, default_schema, seconds)
-        except ValueError as error:
+            mapped = _for_tenants(name, options, shared, _table(name, options, default_schema, seconds))
+        except (ValueError, InvalidArgument) as error:
             raise ValueError(f"tables.{name}: {error}") from None
-        if tables.setdefault(str(table), table) is not table:
-            raise ValueError(f"tables.{name}: {table} is mapped twice")
+        for table in mapped:
+            if tables.setdefault(str(table), table) is not table:
+                raise ValueError(f"tables.{name}: {table} is mapped twice")
+    if any(each.tenant for table in tables.values() for each in table.templates):
+        for name, options in sections.items():
+            for prefix in options.get("tagged_prefixes", ()):
+                if prefix.partition(":")[2] and not prefix.startswith(shared):
+                    raise ValueError(
+                        f"tables.{name}: with tenants, tagged_prefixes must end at their namespace"
+                    )
     return list(tables.values())
+
+
+def _for_tenants(name: str, options: dict[str, Any], shared: tuple[str, ...], table: Table) -> list[Table]:
+    """Gives the templates their tenant. Returns a table for each schema."""
+    column, schemas = options.get("tenant_column"), options.get("tenant_schemas")
+    if column is None and schemas is None:
+        return [table]
+    for each in table.templates:
+        start = each.literals[0]
+        if any(prefix != start and prefix.startswith(start) for prefix in shared if each.fields):
+            raise ValueError(f"the fixed text of {each.text!r} must tell whether it is shared")
+        if not (each.is_tag or ":" in start or start.startswith(shared)):
+            raise ValueError(f"with tenants, {each.text!r} must begin with its namespace and a colon")
+
+    def templates(tenant: Field | str) -> tuple[Template, ...]:
+        return tuple(
+            t if t.literals[0].startswith(shared) else replace(t, tenant=tenant) for t in table.templates
+        )
+
+    if schemas is None and isinstance(column, str):
+        own = templates(_template(f"{{{column}}}", is_tag=True).fields[0])
+        if any(each.is_tag and each.inputs for each in own) and not table.tagged_prefixes:
+            raise ValueError("tagged_prefixes must list the prefixes of the keys that carry these tags")
+        return [replace(table, templates=own)]
+    if isinstance(schemas, list):
+        schemas = {each: each for each in _texts(options, "tenant_schemas", MAX_TENANT_BYTES)}
+    if column is not None or "." in name or not (schemas and isinstance(schemas, dict)):
+        raise ValueError("give either tenant_column, or tenant_schemas and a table's name without a schema")
+    tables = []
+    for schema, tenant in schemas.items():
+        if not (isinstance(tenant, str) and (scope := Scope(tenant, shared)).mark):
+            raise ValueError(f"tenant_schemas must give the name of a tenant for {schema}")
+        own, prefixes = templates(tenant), table.tagged_prefixes
+        if all(each.tenant for each in own if each.is_tag):  # Otherwise any tenant's entries may have a tag.
+            prefixes = tuple(scope.key(each) if ":" in each else each for each in prefixes)
+        tables.append(replace(table, schema=schema, templates=own, tagged_prefixes=prefixes))
+    return tables
 
 
 def _table(name: str, options: Any, default_schema: str, default_seconds: object) -> Table:
@@ -190,7 +293,7 @@ def _table(name: str, options: Any, default_schema: str, default_seconds: object
     if type(seconds) is not int or not 0 <= seconds <= _MAX_GRADUAL_FLUSH_SECONDS:
         raise ValueError(f"gradual_flush_seconds must be an integer from 0 to {_MAX_GRADUAL_FLUSH_SECONDS}")
     schema, _, name = name.rpartition(".")
-    if not (schema := schema or default_schema):
+    if not ((schema := schema or default_schema) or "tenant_schemas" in options):
         raise ValueError(f'the URL names no database, so write [tables."DATABASE.{name}"]')
     return Table(schema, name, (*keys, *tags), tuple(prefixes), options.get("null"), seconds)
 

@@ -37,7 +37,7 @@ def describe(error: Exception) -> str:
 
 
 def fields_of(table: Table) -> list[Field]:
-    return list(dict.fromkeys(field for template in table.templates for field in template.fields))
+    return list(dict.fromkeys(field for template in table.templates for field in template.inputs))
 
 
 def misfit(field: Field, type_name: str) -> str | None:

@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 from cacheservice.client import Client
 from cacheservice.client.spelling import KeyLayout
+from cacheservice.client.tenants import MARK, caller_key, caller_tag
 from cacheservice.errors import PermissionDenied, format_key
 from cacheservice.key_filters import FIELD_TYPES
 from cacheservice.tools.follow.kinds import ANYTHING, ColumnKind, Kinds, spellings
@@ -44,7 +45,7 @@ class Reach:
     def resembles(self, key: str, tags: Iterable[str]) -> bool:
         """Whether the key or a tag begins like a template, so that the entry was meant to be included."""
         return any(
-            name.startswith(template.literals[0])
+            _as_named(template, name).startswith(template.literals[0])
             for template, _ in self._patterns
             if template.fields and template.literals[0]
             for name in (tags if template.is_tag else [key])
@@ -53,13 +54,18 @@ class Reach:
     def _names(self, name: str, *, is_tag: bool) -> bool:
         if _SHORTENED.search(name):
             return True
-        texts = {name, name.strip("'") if is_tag else unquote(name)}
         return any(
             pattern.fullmatch(text)
             for template, pattern in self._patterns
             if template.is_tag == is_tag
-            for text in texts
+            for named in [_as_named(template, name)]
+            for text in {named, named.strip("'") if is_tag else unquote(named)}
         )
+
+
+def _as_named(template: Template, stored: str) -> str:
+    """Returns a key or tag without its tenant, if the template has one."""
+    return stored if template.tenant is None else (caller_tag if template.is_tag else caller_key)(stored)
 
 
 def _pattern(
@@ -79,8 +85,11 @@ async def sample_entries(cache: Client, tables: Kinds) -> list[Problem]:
     """Reads keys and tags, but no values."""
     reach, problems, notes = Reach(tables), list[str](), list[str]()
     prefixes = {prefix for table in tables for prefix in table.prefixes}
+    named = tuple(each.literals[0] for table in tables for each in table.templates if not each.is_tag)
     for prefix in sorted(prefixes):
         entries = await _sample(cache, prefix, notes)
+        if prefix.endswith(MARK):  # It has all keys that tenants have in the namespace.
+            entries = {key: tags for key, tags in entries.items() if caller_key(key).startswith(named)}
         longer = tuple(other for other in prefixes if other != prefix and other.startswith(prefix))
         missed = [
             key for key, tags in entries.items() if not (key.startswith(longer) or reach.includes(key, tags))

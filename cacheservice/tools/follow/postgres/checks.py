@@ -241,7 +241,7 @@ def _narrow_identity(table: Table, text: str, identity: set[str], obstacle: str)
     text = f"{text}, and FULL would stop writes, because {obstacle}"
     if not identity:
         return Problem(f"{text}; give it a primary key")
-    inexact = [each for each in table.templates if any(field.column not in identity for field in each.fields)]
+    inexact = [each for each in table.templates if any(field.column not in identity for field in each.inputs)]
     prefixes = " ".join(sorted({prefix for each in inexact for prefix in table.prefixes_of(each)}))
     return Problem(
         f"{text}. So each UPDATE and DELETE invalidates all its keys under {prefixes}", is_note=True
