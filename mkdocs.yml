@@ -77,6 +77,7 @@ nav:
           - guides/java.md
           - Generated stubs: guides/other-languages.md
       - Use cases:
+          - guides/tenants.md
           - guides/sessions.md
           - guides/locks-and-rate-limits.md
           - Collections: guides/collections.md
