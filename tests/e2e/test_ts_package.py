@@ -112,8 +112,9 @@ def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp
     assert len(service.splitlines()) <= 20
     port = free_port()
     for name, code in (("service.ts", service.replace("8080", str(port))), ("guide.ts", guide)):
-        patient = f'"{shared_cluster.addresses[0]}", {{ timeoutMs: 30_000 }}'
-        (tmp_path / name).write_text(code.replace('"127.0.0.1:7700"', patient))
+        patient = f'"{shared_cluster.addresses[0]}", {{ timeoutMs: 30_000,'
+        with_options = code.replace('"127.0.0.1:7700")', '"127.0.0.1:7700", {})')
+        (tmp_path / name).write_text(with_options.replace('"127.0.0.1:7700", {', patient))
     options = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022", "--types", "node")
     run(TOOLS / "tsc", *options, "service.ts", "guide.ts", folder=tmp_path)
 

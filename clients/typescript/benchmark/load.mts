@@ -1,20 +1,24 @@
-// The callers of `python -m benchmarks typescript`: node load.mjs cacheservice|ioredis ADDRESS get|set CALLERS
+// The callers of `python -m benchmarks typescript`:
+// node load.mjs cacheservice|ioredis ADDRESS get|set CALLERS [BYTES KEYS]
 // Each line of input is the length of a turn in seconds, and is answered with that turn's figures in JSON.
 
 import { createInterface } from "node:readline";
 import { Redis } from "ioredis";
 import { Client, text } from "../src/index.js";
 
-const [system, address, operation, callers] = process.argv.slice(2);
-const KEYS = Array.from({ length: 1024 }, (_, index) => `load:${index}`);
-const VALUE = "x".repeat(100);
+const [system, address, operation, callers, bytes = 100, keys = 1024] = process.argv.slice(2);
+const KEYS = Array.from({ length: Number(keys) }, (_, index) => `load:${index}`);
+const VALUE = "x".repeat(Number(bytes));
 
 const client =
   system === "ioredis"
-    ? new Redis(`redis://${address}`, { enableAutoPipelining: true })
+    ? new Redis(`redis://${address}`, { enableAutoPipelining: callers !== "1" })
     : new Client(address, { timeoutMs: 10_000 });
 const cache: { get(key: string): Promise<unknown>; set(key: string, value: string): Promise<unknown> } =
   client instanceof Client ? client.typed(text) : client;
+
+/** To compare all of a large value would take longer than a local hit. */
+const isValue = (value: unknown) => typeof value === "string" && value.length === VALUE.length;
 
 await Promise.all(KEYS.map((key) => cache.set(key, VALUE)));
 for await (const line of createInterface({ input: process.stdin })) {
@@ -23,7 +27,7 @@ for await (const line of createInterface({ input: process.stdin })) {
   const caller = async () => {
     while (!isOver) {
       const key = KEYS[calls++ % KEYS.length];
-      const hasWorked = operation === "get" ? (await cache.get(key)) === VALUE : await cache.set(key, VALUE);
+      const hasWorked = operation === "get" ? isValue(await cache.get(key)) : await cache.set(key, VALUE);
       if (!hasWorked) throw new Error(`${operation} ${key} has not worked`);
     }
   };

@@ -21,7 +21,9 @@ async function serve(url: URL): Promise<unknown> {
   if (url.pathname === "/write") return write(key, "row", ttlMs);
   const signal = AbortSignal.timeout(1000 * Number(deadline));
   const query = (signal: AbortSignal) =>
-    new Promise<string>((resolve, reject) => get(database, { signal }, (row) => resolve(text(row))).on("error", reject));
+    new Promise<string>((resolve, reject) =>
+      get(database, { signal }, (row) => resolve(text(row))).on("error", reject),
+    );
   if (!key) return query(signal);
   if (cache instanceof Client) return cache.getOrLoad(key, query, { ttlMs, signal });
   const cached = await cache.get(key).catch(() => undefined);

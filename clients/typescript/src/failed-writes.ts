@@ -66,7 +66,9 @@ export class FailedWrites {
     await this.#removeAll();
     if (!this.#hasDeletions) return;
     this.#hasRejected = true;
-    throw new UnavailableError(`deletions under ${JSON.stringify(this.scope())} have failed, and their old values stay`);
+    throw new UnavailableError(
+      `deletions under ${JSON.stringify(this.scope())} have failed, and their old values stay`,
+    );
   }
 
   get #hasDeletions(): boolean {

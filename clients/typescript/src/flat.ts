@@ -75,7 +75,11 @@ function ms(seconds: number): bigint {
 }
 
 /** Returns the result that the call would have in a batch. `kind` is that of its flat request. */
-export function unflatten({ request }: Call, kind: driver.FlatKind | undefined, response: driver.FlatResponse): unknown {
+export function unflatten(
+  { request }: Call,
+  kind: driver.FlatKind | undefined,
+  response: driver.FlatResponse,
+): unknown {
   const { outcome = 0, version = 0n, value = EMPTY } = response;
   if (kind === driver.FlatKind.GET) return hasValue(outcome) ? value : undefined;
   if (kind === driver.FlatKind.GET_OR_LEASE) return leasedRead(outcome, value);

@@ -78,5 +78,7 @@ test("the predicate is asked about each error, from the outermost to the first a
   const predicate = (each: unknown) => (each === timeout ? false : undefined);
   expect(kindOf(error({ cause: timeout }), predicate)).toBe(ErrorKind.ANSWER);
   expect(kindOf(error({ status: 503, cause: timeout }), predicate)).toBe(ErrorKind.ANSWER);
-  expect(kindOf(error({ status: 404, cause: timeout }), (each) => each === timeout || undefined)).toBe(ErrorKind.ANSWER);
+  expect(kindOf(error({ status: 404, cause: timeout }), (each) => each === timeout || undefined)).toBe(
+    ErrorKind.ANSWER,
+  );
 });

@@ -96,7 +96,11 @@ const REQUESTS = {
 /** Values for the fields that have no default. */
 const GIVEN: Record<string, unknown> = {
   ...{ ifPresent: true, ifVersion: 2n, knownVersion: 2n, burst: 2, cost: 2, expiresByDefault: true },
-  ...{ lease: driver.LeaseOptions.create(), upload: driver.Upload.create(), verification: driver.Verification.create() },
+  ...{
+    lease: driver.LeaseOptions.create(),
+    upload: driver.Upload.create(),
+    verification: driver.Verification.create(),
+  },
 };
 
 function otherThan(name: string, value: unknown): unknown {
