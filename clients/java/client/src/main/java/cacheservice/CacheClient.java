@@ -1,11 +1,8 @@
 package cacheservice;
 
-import static cacheservice.Nodes.SECOND;
-import static cacheservice.v1.CacheServiceGrpc.*;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
 import cacheservice.CacheServiceException.*;
-import cacheservice.Nodes.Kind;
 import cacheservice.v1.*;
 import io.grpc.*;
 import io.opentelemetry.api.OpenTelemetry;
@@ -25,16 +22,9 @@ import java.util.function.*;
  * executed, so that it never undoes a later one. Futures are completed in the client's own threads, which may block.
  */
 public final class CacheClient implements AutoCloseable {
-  final Nodes nodes;
-  final NearReads near;
-  final LocalLoads localLoads;
-  final LateLoads lateLoads = new LateLoads();
-  final Set<Claim<?>> leases = ConcurrentHashMap.newKeySet();
-  final long maxWait;
-  final int compressAbove;
-  final ErrorKinds errorKinds;
-  private final Channel channel;
-  private final Runnable endMetrics;
+  final StoredClient stored;
+  /** Null if names are stored as they are. Otherwise each call takes its {@link #scope} once, as it enters. */
+  private final Tenants tenants;
 
   /** @param addresses of any nodes, as {@code host:port}. A name may stand for many. */
   public static Builder builder(String... addresses) { return builder(List.of(addresses)); }
@@ -42,14 +32,14 @@ public final class CacheClient implements AutoCloseable {
   public static Builder builder(Collection<String> addresses) { return new Builder(addresses); }
 
   public static final class Builder {
-    private final List<String> addresses;
-    private final List<ErrorClassifier> classifiers = new ArrayList<>();
-    private ChannelCredentials credentials = InsecureChannelCredentials.create();
-    private String token, serverName;
-    private Duration timeout = Duration.ofSeconds(2), maxWait = Duration.ofSeconds(60);
-    private int maxLoadsInOutage = 16, compressAbove = Integer.MAX_VALUE;
-    private NearCache nearCache = NearCache.EXACT_ONLY;
-    private OpenTelemetry telemetry;
+    final List<String> addresses;
+    final List<ErrorClassifier> classifiers = new ArrayList<>();
+    ChannelCredentials credentials = InsecureChannelCredentials.create();
+    String token, serverName;
+    Duration timeout = Duration.ofSeconds(2), maxWait = Duration.ofSeconds(60);
+    int maxLoadsInOutage = 16, compressAbove = Integer.MAX_VALUE;
+    NearCache nearCache = NearCache.EXACT_ONLY;
+    OpenTelemetry telemetry;
 
     private Builder(Collection<String> addresses) { this.addresses = List.copyOf(addresses); }
 
@@ -141,21 +131,40 @@ public final class CacheClient implements AutoCloseable {
       if (EntryOptions.seconds("timeout", timeout) == 0 || EntryOptions.seconds("maxWait", maxWait) == 0 || maxLoadsInOutage < 1) {
         throw new InvalidArgument("timeout, maxWait and maxLoadsInOutage must be above 0");
       }
-      return new CacheClient(this);
+      return new CacheClient(new StoredClient(this), null);
     }
   }
 
-  private CacheClient(Builder builder) {
-    var headers = new Metadata();
-    if (builder.token != null) headers.put(Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER), "Bearer " + builder.token);
-    nodes = new Nodes(builder.addresses, builder.credentials, builder.serverName, headers, builder.timeout.toNanos(), builder.nearCache);
-    near = new NearReads(nodes);
-    channel = ClientInterceptors.intercept(nodes.router, nodes.ownWrites);
-    endMetrics = builder.telemetry == null ? () -> {} : NearCacheMetrics.observe(builder.telemetry, builder.addresses.get(0), nodes.holder);
-    localLoads = new LocalLoads(builder.maxLoadsInOutage);
-    maxWait = builder.maxWait.toNanos();
-    compressAbove = builder.compressAbove;
-    errorKinds = new ErrorKinds(List.copyOf(builder.classifiers));
+  private CacheClient(StoredClient stored, Tenants tenants) {
+    this.stored = stored;
+    this.tenants = tenants;
+  }
+
+  // Tenants
+
+  /**
+   * Returns a view in which each tenant has keys and tags of its own. Without a current tenant, a read misses, a load runs
+   * uncached, and a write or an invalidation throws {@link InvalidArgument}, unless its name is shared. All views have
+   * the same connections, so closing one closes all.
+   */
+  public CacheClient withTenants(Tenants tenants) { return new CacheClient(stored, Objects.requireNonNull(tenants)); }
+
+  /** Returns a view whose calls are all for this tenant, as a job needs. */
+  public CacheClient forTenant(Object tenant) { return withTenants(tenants == null ? Tenants.of(() -> tenant) : tenants.fixedTo(tenant)); }
+
+  /** Returns a view that takes keys and tags as they are stored, and so reaches those of all tenants. */
+  public CacheClient withoutTenants() { return tenants == null ? this : new CacheClient(stored, null); }
+
+  public Optional<Tenants> tenants() { return Optional.ofNullable(tenants); }
+
+  /** How the names of the current tenant are stored. */
+  public Scope scope() { return tenants == null ? Scope.PLAIN : tenants.scope(); }
+
+  /** Removes all entries of a tenant, in every namespace, and returns their number. It needs the right to invalidate all keys. */
+  public long invalidateTenant(Object tenant) { return join(invalidateTenantAsync(tenant)); }
+
+  public CompletableFuture<Long> invalidateTenantAsync(Object tenant) {
+    return written(scope(), stored.invalidatePattern(forTenant(tenant).scope().everything()));
   }
 
   // Loading
@@ -168,9 +177,10 @@ public final class CacheClient implements AutoCloseable {
    * @throws LoadFailed if the load is refused
    */
   public <T, E extends Exception> T getOrLoad(String key, EntryOptions<T> options, ValueLoader<T, E> loader) throws E {
-    var copy = copyForLoad(key, options);
+    var scope = scope();
+    var copy = copyForLoad(scope, key, options);
     if (copy != null) return copy.value();
-    var claim = claim(key, options);
+    var claim = await(claim(scope, key, options));
     if (!claim.mustLoad()) return claim.value();
     var context = claim.context();
     var previous = context.attach();
@@ -190,104 +200,91 @@ public final class CacheClient implements AutoCloseable {
 
   /** Calls the loader in one of the client's threads. Cancelling the result ends a wait, but no load that has begun. */
   public <T> CompletableFuture<T> getOrLoadAsync(String key, EntryOptions<T> options, Callable<? extends CompletionStage<T>> loader) {
-    var copy = copyForLoad(key, options);
+    var scope = scope();
+    var copy = copyForLoad(scope, key, options);
     if (copy != null) return completedFuture(copy.value());
-    var context = Context.current();
-    var claimed = claimAsync(key, options);
-    var result = inContext(context, claimed.thenComposeAsync(claim -> {
+    var claimed = claim(scope, key, options);
+    var result = inContext(scope, claimed.thenComposeAsync(claim -> {
       if (!claim.mustLoad()) return completedFuture(claim.value());
-      CompletionStage<T> load;
-      try {
-        load = Objects.requireNonNull(claim.context().call(loader), "the loader has returned no future");
-      } catch (Throwable error) {
-        load = CompletableFuture.failedFuture(error);
-      }
-      return load.handle((value, error) -> error == null
+      return begin(scope, key, claim, loader).handle((value, error) -> error == null
           ? claim.fill(value).thenApply(unused -> value)
           : claim.fail(error).thenCompose(old -> old.isPresent() ? completedFuture(old.get().value()) : CompletableFuture.<T>failedFuture(error)))
           .thenCompose(next -> next);
-    }, nodes.executor));
+    }, stored.nodes.executor));
     result.whenComplete((value, error) -> claimed.cancel(false));
     return result;
+  }
+
+  private static <T> CompletionStage<T> begin(Scope scope, String key, Claim<T> claim, Callable<? extends CompletionStage<T>> loader) {
+    var begun = new CompletableFuture<CompletionStage<T>>();
+    claim.context().run(() -> scope.run(() -> {
+      try {
+        if (!scope.isShared(key)) scope.requireCurrent();
+        begun.complete(Objects.requireNonNull(loader.call(), "the loader has returned no future"));
+      } catch (Throwable error) {
+        begun.complete(CompletableFuture.failedFuture(error));
+      }
+    }));
+    return begun.join();
   }
 
   /** The first half of {@link #getOrLoad}, for a framework that runs the loader itself. */
   public <T> Claim<T> claim(String key, EntryOptions<T> options) { return await(claimAsync(key, options)); }
 
   /** If you stop waiting, cancel this very future, so that a lease that arrives later is released. */
-  public <T> CompletableFuture<Claim<T>> claimAsync(String key, EntryOptions<T> options) {
-    if (!KeyTemplates.isContested(key)) return new Claiming<>(this, key, options).start();
-    // Nobody shares this load, but it needs a permit of the same origin.
-    return new Claiming<>(this, key + "#" + UUID.randomUUID(), options.unless(value -> true)).start();
+  public <T> CompletableFuture<Claim<T>> claimAsync(String key, EntryOptions<T> options) { return claim(scope(), key, options); }
+
+  private <T> CompletableFuture<Claim<T>> claim(Scope scope, String key, EntryOptions<T> options) {
+    return scope.has(key) ? stored.claim(scope.key(key), scope.options(key, options), scope) : stored.claimUnshared(key, options.tags(), scope);
   }
 
-  private <T> Cached<T> copyForLoad(String key, EntryOptions<T> options) {
-    return KeyTemplates.isContested(key) ? null : near.get(key, options.codec, true);
+  private <T> Cached<T> copyForLoad(Scope scope, String key, EntryOptions<T> options) {
+    return scope.has(key) ? stored.copyForLoad(scope.key(key), options) : null;
   }
 
   // Reading
 
   /** Returns null for a miss, a cached absence or an undecodable value. */
   public <T> T get(String key, ValueCodec<T> codec) {
-    var copy = near.get(key, codec, false);
-    return copy != null ? copy.value() : await(getAsync(key, codec));
+    var scope = scope();
+    if (!scope.has(key)) return null;
+    var own = scope.key(key);
+    var copy = stored.near.get(own, codec, false);
+    return copy != null ? copy.value() : await(inContext(scope, stored.get(own, codec)));
   }
 
-  public <T> CompletableFuture<T> getAsync(String key, ValueCodec<T> codec) {
-    return inContext(Context.current(), near.read(Nodes.checked(key), codec, false).thenCompose(copy ->
-        copy != null ? completedFuture(copy.value()) : read(key, isInLoader()).thenApply(entry -> valueOf(key, entry, codec))));
-  }
+  public <T> CompletableFuture<T> getAsync(String key, ValueCodec<T> codec) { return read(key, null, own -> stored.get(own, codec)); }
 
   /** Like {@link #lookup}, but the near cache may serve it. */
   public <T> Optional<Cached<T>> find(String key, ValueCodec<T> codec) { return await(findAsync(key, codec)); }
 
   public <T> CompletableFuture<Optional<Cached<T>>> findAsync(String key, ValueCodec<T> codec) {
-    return inContext(Context.current(), near.read(Nodes.checked(key), codec, false).thenCompose(copy ->
-        copy == null ? lookupAsync(key, codec) : completedFuture(copy == NearReads.MISS ? Optional.empty() : Optional.of(copy))));
+    return read(key, Optional.empty(), own -> stored.find(own, codec));
   }
 
   /** Always asks a node. Is empty for a miss, and fails with {@link UndecodableValue} for a value that the codec refuses. */
   public <T> Optional<Cached<T>> lookup(String key, ValueCodec<T> codec) { return await(lookupAsync(key, codec)); }
 
   public <T> CompletableFuture<Optional<Cached<T>>> lookupAsync(String key, ValueCodec<T> codec) {
-    return inContext(Context.current(), read(key, isInLoader())
-        .thenApply(entry -> Optional.ofNullable(Values.decode(key, entry.getOutcome(), entry.getValue(), codec))));
+    return read(key, Optional.empty(), own -> stored.lookup(own, codec));
   }
 
   /** Returns the keys that have a value. */
   public <T> Map<String, T> getAll(Collection<String> keys, ValueCodec<T> codec) { return await(getAllAsync(keys, codec)); }
 
   public <T> CompletableFuture<Map<String, T>> getAllAsync(Collection<String> keys, ValueCodec<T> codec) {
-    var all = keys.stream().map(Nodes::checked).toList();
-    return inContext(Context.current(), near.ask(all, false).thenCompose(unused -> {
-      var found = new LinkedHashMap<String, T>();
-      var rest = new ArrayList<String>();
-      for (var key : all) {
-        var copy = near.get(key, codec, false);
-        if (copy == null) rest.add(key);
-        if (copy == null || copy.value() != null) found.put(key, copy == null ? null : copy.value()); // Null keeps its place.
-      }
-      return readInto(found, rest, codec).thenApply(count -> found);
+    var scope = scope();
+    var found = stored.getAll(keys.stream().filter(scope::has).map(scope::key).toList(), codec);
+    return inContext(scope, tenants == null ? found : found.thenApply(values -> {
+      var named = new LinkedHashMap<String, T>();
+      values.forEach((key, value) -> named.put(Scope.callerKey(key), value));
+      return named;
     }));
   }
 
-  private <T> CompletableFuture<Long> readInto(Map<String, T> found, List<String> keys, ValueCodec<T> codec) {
-    boolean inLoader = isInLoader();
-    return new Batches<String>(key -> 3 * key.length(), batch -> {
-      var request = BatchGetRequest.newBuilder().addAllKeys(batch).setInLoader(inLoader).build();
-      return read(getBatchGetMethod(), request).thenCompose(response -> {
-        CompletableFuture<Long> done = completedFuture(0L);
-        for (int i = 0; i < batch.size(); i++) { // A row that failed, as for the size of the response, is read alone.
-          var key = batch.get(i);
-          var row = response.getResults(i);
-          done = done.thenCompose(unused -> row.hasError() ? read(key, inLoader) : completedFuture(row.getResponse())).thenApply(entry -> {
-            found.compute(key, (same, old) -> valueOf(key, entry, codec));
-            return 0L;
-          });
-        }
-        return done;
-      });
-    }).inOrder(keys);
+  private <R> CompletableFuture<R> read(String key, R miss, Function<String, CompletableFuture<R>> call) {
+    var scope = scope();
+    return scope.has(key) ? inContext(scope, call.apply(scope.key(key))) : completedFuture(miss);
   }
 
   // Writing
@@ -296,155 +293,94 @@ public final class CacheClient implements AutoCloseable {
   public <T> long set(String key, T value, EntryOptions<T> options) { return join(setAsync(key, value, options)); }
 
   public <T> CompletableFuture<Long> setAsync(String key, T value, EntryOptions<T> options) {
-    return written(set(options.request(key, value, compressAbove)).thenApply(SetResponse::getVersion));
+    return write(scope -> stored.set(entry(scope, key, value, options)).thenApply(SetResponse::getVersion));
   }
 
   /** Returns whether it has stored the value. */
   public <T> boolean setIfAbsent(String key, T value, EntryOptions<T> options) { return join(setIfAbsentAsync(key, value, options)); }
 
   public <T> CompletableFuture<Boolean> setIfAbsentAsync(String key, T value, EntryOptions<T> options) {
-    var response = set(options.request(key, value, compressAbove).setIfAbsent(true));
-    return written(response.thenApply(each -> each.getOutcome() == SetOutcome.SET_OUTCOME_STORED));
+    return write(scope -> stored.set(entry(scope, key, value, options).setIfAbsent(true))
+        .thenApply(response -> response.getOutcome() == SetOutcome.SET_OUTCOME_STORED));
   }
 
   /** Call it before the origin is read or changed, to store the value later unless the key has changed meanwhile. */
-  public CompletableFuture<Reservation> reserveAsync(String key) { return Reservation.take(this, key); }
+  public CompletableFuture<Reservation> reserveAsync(String key) {
+    var scope = scope();
+    return inContext(scope, Reservation.take(stored, scope, scope.key(key)));
+  }
 
   /** Is not atomic: after an error, some of the values may have been stored. */
   public <T> void setAll(Map<String, T> values, EntryOptions<T> options) { join(setAllAsync(values, options)); }
 
   public <T> CompletableFuture<Void> setAllAsync(Map<String, T> values, EntryOptions<T> options) {
-    var requests = values.entrySet().stream().map(each -> options.request(each.getKey(), each.getValue(), compressAbove).build()).toList();
-    values.keySet().forEach(localLoads.running::remove);
-    return written(new Batches<SetRequest>(SetRequest::getSerializedSize, batch -> {
-      if (batch.size() == 1) return set(batch.get(0).toBuilder()).thenApply(response -> 0L);
-      return nodes.call(getBatchSetMethod(), Kind.WRITE, nodes.timeout, attempt -> {
-        var request = BatchSetRequest.newBuilder();
-        for (var row : batch) {
-          request.addRequests(row.toBuilder().setAttempt(attempt.toBuilder().setRequestId(attempt.getRequestId() + request.getRequestsCount())));
-        }
-        return request.build();
-      }, response -> response.getResultsList().stream().filter(SetResult::hasError).map(SetResult::getError).toList()).thenApply(response -> 0L);
-    }).apart(requests, request -> waitingNamespace(request.getKey())).thenApply(unused -> null));
+    return write(scope -> stored.setAll(values.entrySet().stream().map(each -> entry(scope, each.getKey(), each.getValue(), options).build()).toList()));
   }
 
   /** Returns whether there was an entry. A load that is running will not be stored. */
   public boolean delete(String key) { return join(deleteAsync(key)); }
 
-  public CompletableFuture<Boolean> deleteAsync(String key) {
-    localLoads.running.remove(key);
-    return written(delete(DeleteRequest.newBuilder().setKey(Nodes.checked(key)), nodes.timeout).thenApply(CacheClient::isDeleted));
-  }
+  public CompletableFuture<Boolean> deleteAsync(String key) { return write(scope -> stored.delete(scope.key(key))); }
 
   /** Returns the number of deleted entries, which may be too low after a retry. */
   public long deleteAll(Collection<String> keys) { return join(deleteAllAsync(keys)); }
 
-  public CompletableFuture<Long> deleteAllAsync(Collection<String> keys) {
-    keys.forEach(localLoads.running::remove);
-    return written(new Batches<String>(key -> 3 * key.length(), batch -> nodes.call(
-        getBatchDeleteMethod(), Kind.REMOVAL, nodes.timeout, attempt -> BatchDeleteRequest.newBuilder().addAllKeys(batch).build(),
-        response -> response.getResultsList().stream().filter(DeleteResult::hasError).map(DeleteResult::getError).toList())
-        .thenApply(response -> response.getResultsList().stream().filter(row -> isDeleted(row.getResponse())).count()))
-        .apart(keys, key -> waitingNamespace(Nodes.checked(key))));
-  }
+  public CompletableFuture<Long> deleteAllAsync(Collection<String> keys) { return write(scope -> stored.deleteAll(keys.stream().map(scope::key).toList())); }
 
   /** Removes the entries with any of up to 1,000 tags on all nodes, and returns their number. */
   public long invalidateTag(String... tags) { return join(invalidateTagAsync(tags)); }
 
-  public CompletableFuture<Long> invalidateTagAsync(String... tags) {
-    var request = InvalidateTagRequest.newBuilder().addAllTags(List.of(tags)).build();
-    return written(invalidate(getInvalidateTagMethod(), request).thenApply(InvalidateTagResponse::getRemoved));
-  }
+  public CompletableFuture<Long> invalidateTagAsync(String... tags) { return write(scope -> stored.invalidateTags(Arrays.stream(tags).map(scope::tag).toList())); }
 
   /** Removes the entries whose keys begin with the prefix on all nodes, and returns their number. */
   public long invalidatePrefix(String prefix) { return join(invalidatePrefixAsync(prefix)); }
 
-  public CompletableFuture<Long> invalidatePrefixAsync(String prefix) {
-    var request = InvalidatePrefixRequest.newBuilder().setPrefix(Nodes.checked(prefix)).build();
-    return written(invalidate(getInvalidatePrefixMethod(), request).thenApply(InvalidatePrefixResponse::getRemoved));
+  public CompletableFuture<Long> invalidatePrefixAsync(String prefix) { return write(scope -> stored.invalidatePattern(scope.pattern(prefix))); }
+
+  private <T> SetRequest.Builder entry(Scope scope, String key, T value, EntryOptions<T> options) {
+    return scope.options(key, options).request(scope.key(key), value, stored.compressAbove);
+  }
+
+  private <R> CompletableFuture<R> write(Function<Scope, CompletableFuture<R>> call) {
+    var scope = scope();
+    return written(scope, call.apply(scope));
   }
 
   /** False while no node responds. Reads then fail at once, and loads run without waiting for the cache. */
-  public boolean isAvailable() { return !nodes.isDown(); }
+  public boolean isAvailable() { return stored.isAvailable(); }
 
-  public NearCache.Stats nearCacheStats() { return nodes.holder.stats(); }
+  public NearCache.Stats nearCacheStats() { return stored.nodes.holder.stats(); }
 
-  /** The routed channel, for generated stubs of the calls that this class lacks. The client's retries do not apply to it. */
-  public Channel channel() { return channel; }
+  /**
+   * The routed channel, for generated stubs of the calls that this class lacks. The client's retries do not apply to it.
+   *
+   * @throws IllegalStateException in a view with tenants, since the calls of stubs would not be kept apart
+   */
+  public Channel channel() {
+    if (tenants == null) return stored.channel;
+    throw new IllegalStateException("stubs know no tenants: create them on withoutTenants().channel(), and give them keys from scope().key(key)");
+  }
 
   /** Releases the leases that are still held, for at most the timeout. Calls in progress fail. */
-  @Override public void close() {
-    endMetrics.run();
-    var copiesReleased = nodes.holder.close();
-    nodes.unlessDone(copiesReleased, Math.min(nodes.timeout, SECOND / 2), () -> copiesReleased.complete(null));
-    leases.forEach(Claim::abandon);
-    var released = CompletableFuture.allOf(leases.stream().map(claim -> claim.released).toArray(CompletableFuture[]::new));
-    nodes.unlessDone(released, nodes.timeout, () -> released.complete(null));
-    if (isAvailable() && !nodes.executor.isShutdown()) CompletableFuture.allOf(released, copiesReleased).join();
-    nodes.close();
-  }
+  @Override public void close() { stored.close(); }
 
-  static String namespaceOf(String key) { return key.substring(0, Math.max(0, key.indexOf(':'))); }
-
-  private String waitingNamespace(String key) { return nodes.holder.isExact(key) ? namespaceOf(key) : null; }
-
-  private boolean isInLoader() { return !Claim.enclosingKeys(this).isEmpty(); }
-
-  private static boolean isDeleted(DeleteResponse response) { return response.getOutcome() == DeleteOutcome.DELETE_OUTCOME_DELETED; }
-
-  private static <T> T valueOf(String key, GetResponse entry, ValueCodec<T> codec) {
-    var found = Values.decodeOrMiss(key, entry.getOutcome(), entry.getValue(), codec);
-    return found == null ? null : found.value();
-  }
-
-  CompletableFuture<GetResponse> read(String key, boolean inLoader) {
-    return read(getGetMethod(), GetRequest.newBuilder().setKey(Nodes.checked(key)).setInLoader(inLoader).build());
-  }
-
-  private <Q, R> CompletableFuture<R> read(MethodDescriptor<Q, R> method, Q request) {
-    if (nodes.isDown()) return CompletableFuture.failedFuture(new Unavailable("no node responds"));
-    return nodes.call(method, Kind.PLAIN, Nodes.timeLeft(Context.current(), nodes.timeout), request);
-  }
-
-  /** A node removes the old value if the new one is too large. It cannot if gRPC has refused the whole message. */
-  CompletableFuture<SetResponse> set(SetRequest.Builder request) {
-    var key = request.getKey();
-    localLoads.running.remove(key);
-    return nodes.call(getSetMethod(), Kind.WRITE, nodes.timeout, attempt -> request.setAttempt(attempt).build(), response -> List.of())
-        .exceptionallyCompose(error -> {
-          var retained = nodes.router.topology().getRetainedKeys();
-          boolean removes = error instanceof ResourceExhausted refusal && !refusal.isFromNode() && !request.getIfAbsent()
-              && retained.getByDefault() == retained.getExceptionsList().contains(namespaceOf(key));
-          var removed = removes ? delete(DeleteRequest.newBuilder().setKey(key), nodes.timeout) : completedFuture(null);
-          return removed.handle((response, ignored) -> { throw (CacheServiceException) error; });
-        });
-  }
-
-  CompletableFuture<DeleteResponse> delete(DeleteRequest.Builder request, long limit) {
-    return nodes.call(getDeleteMethod(), Kind.WRITE, limit, attempt -> request.setAttempt(attempt).build(), response -> List.of());
-  }
-
-  private <Q, R> CompletableFuture<R> invalidate(MethodDescriptor<Q, R> method, Q request) {
-    localLoads.running.clear();
-    return nodes.call(method, Kind.REMOVAL, nodes.isDown() ? nodes.timeout : Math.max(nodes.timeout, 10 * SECOND), request);
-  }
-
-  private static <T> CompletableFuture<T> written(CompletableFuture<T> write) {
-    return completing(Context.current(), write, new CompletableFuture<>() {
+  private static <T> CompletableFuture<T> written(Scope scope, CompletableFuture<T> write) {
+    return completing(scope, write, new CompletableFuture<>() {
       @Override public boolean cancel(boolean mayInterrupt) { return false; }
     });
   }
 
-  /** What the caller chains to the result runs in its context, so that a loader's next load is still a nested one. */
-  private static <T> CompletableFuture<T> inContext(Context context, CompletableFuture<T> source) {
-    return completing(context, source, new CompletableFuture<>());
+  /** What the caller chains to the result runs for its tenant and in its context, so that a loader's next load is still a nested one. */
+  private static <T> CompletableFuture<T> inContext(Scope scope, CompletableFuture<T> source) {
+    return completing(scope, source, new CompletableFuture<>());
   }
 
-  private static <T> CompletableFuture<T> completing(Context context, CompletableFuture<T> source, CompletableFuture<T> result) {
-    source.whenComplete((value, error) -> context.run(() -> {
+  private static <T> CompletableFuture<T> completing(Scope scope, CompletableFuture<T> source, CompletableFuture<T> result) {
+    var context = Context.current();
+    source.whenComplete((value, error) -> context.run(() -> scope.run(() -> {
       if (error == null) result.complete(value);
       else result.completeExceptionally(Nodes.unwrapped(error));
-    }));
+    })));
     return result;
   }
 

@@ -26,7 +26,7 @@ public final class Claim<T> implements AutoCloseable {
   private static final Context.Key<Claim<?>> CURRENT = Context.key("cacheservice-claim");
 
   private final Claiming<T> caller;
-  private final CacheClient client;
+  private final StoredClient client;
   private final Cached<T> found;
   private final ByteString token;
   private final boolean isRecentlyChanged, hasWaited;
@@ -61,7 +61,7 @@ public final class Claim<T> implements AutoCloseable {
   /** The claim whose loader is running in the current gRPC context. */
   public static Optional<Claim<?>> current() { return Optional.ofNullable(CURRENT.get()); }
 
-  static List<String> enclosingKeys(CacheClient client) {
+  static List<String> enclosingKeys(StoredClient client) {
     var keys = new ArrayList<String>();
     for (var claim = CURRENT.get(); claim != null; claim = CURRENT.get(claim.caller.context)) {
       if (claim.client == client && claim.isOpen.get()) keys.add(claim.caller.key);
@@ -131,7 +131,7 @@ public final class Claim<T> implements AutoCloseable {
     if (!end(Outcome.NONE)) return completedFuture(Reservation.LOST);
     var request = Reservation.placeholder(caller.key).setLeaseToken(token).build();
     return awaited(tell(CacheServiceGrpc.getSetMethod(), request, error -> release(ReleaseLeaseRequest.newBuilder()), 0))
-        .thenApply(response -> Reservation.of(client, caller.key, response));
+        .thenApply(response -> Reservation.of(client, caller.scope, caller.key, response));
   }
 
   /** Reports a value that is not to be cached, so that the waiting callers load side by side. */

@@ -19,19 +19,21 @@ final class Claiming<T> {
   /** How long a loader waits for another load, and any caller for a permit. */
   private static final long PATIENCE = 10 * SECOND;
 
-  final CacheClient client;
+  final StoredClient client;
   final String key;
   final EntryOptions<T> options;
+  final Scope scope;
   final Context context = Context.current();
   final List<String> enclosing;
   final CompletableFuture<Claim<T>> result;
   private final Nodes nodes;
   private final long deadline;
 
-  Claiming(CacheClient client, String key, EntryOptions<T> options) {
+  Claiming(StoredClient client, String key, EntryOptions<T> options, Scope scope) {
     this.client = client;
     this.key = key;
     this.options = options;
+    this.scope = scope;
     nodes = client.nodes;
     result = nodes.newFuture();
     enclosing = Claim.enclosingKeys(client);
@@ -60,10 +62,10 @@ final class Claiming<T> {
 
   private DeadlineExceeded late() { return new DeadlineExceeded("the wait for " + Log.quoted(key) + " has ended; another caller may be loading it"); }
 
-  /** What the caller chains to the result runs in its context, so that a loader's next load is still a nested one. */
-  private void deliver(Claim<T> claim) { context.run(() -> { if (!result.complete(claim)) claim.abandon(); }); }
+  /** What the caller chains to the result runs for its tenant and in its context, so that a loader's next load is still a nested one. */
+  private void deliver(Claim<T> claim) { context.run(() -> scope.run(() -> { if (!result.complete(claim)) claim.abandon(); })); }
 
-  private void fail(Throwable error) { context.run(() -> result.completeExceptionally(error)); }
+  private void fail(Throwable error) { context.run(() -> scope.run(() -> result.completeExceptionally(error))); }
 
   private <R> void then(CompletableFuture<R> step, BiConsumer<R, Throwable> next) {
     step.whenComplete((value, error) -> {
@@ -124,7 +126,7 @@ final class Claiming<T> {
 
   private OriginSettings originOf(String key) {
     var origins = nodes.router.topology().getOriginsList();
-    return origins.stream().filter(origin -> origin.getNamespacesList().contains(CacheClient.namespaceOf(key))).findFirst()
+    return origins.stream().filter(origin -> origin.getNamespacesList().contains(StoredClient.namespaceOf(key))).findFirst()
         .orElse(origins.isEmpty() ? OriginSettings.getDefaultInstance() : origins.get(0));
   }
 

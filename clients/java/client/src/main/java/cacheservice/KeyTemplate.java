@@ -111,8 +111,10 @@ public final class KeyTemplate {
   public String tag(Object... values) {
     var tag = new StringBuilder(literals.get(0));
     for (int i = 0; i < count(values); i++) tag.append(spelled(values[i])).append(literals.get(i + 1));
-    return shortened(encoded(tag.toString(), Set.of(0)), 128, 59);
+    return boundedTag(encoded(tag.toString(), Set.of(0)));
   }
+
+  static String boundedTag(String tag) { return shortened(tag, 128, 59); }
 
   /** The SHA-256 in lowercase hexadecimal. */
   public static String digest(byte[] bytes) {

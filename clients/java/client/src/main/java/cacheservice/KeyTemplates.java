@@ -55,8 +55,9 @@ final class KeyTemplates {
   static void contest(String key) { CONTESTED.put(key, true); }
 
   /** Whether the key is contested, or is such a key with a separator and more text before or after it. */
-  static boolean isContested(String key) {
+  static boolean isContested(String stored) {
     if (REPORTED.isEmpty()) return false;
+    var key = Scope.callerKey(stored);
     for (int i = 0; i < key.length(); i++) {
       boolean isSeparator = key.charAt(i) < 0x80 && !Character.isLetterOrDigit(key.charAt(i));
       if (isSeparator && (CONTESTED.containsKey(key.substring(0, i)) || CONTESTED.containsKey(key.substring(i + 1)))) return true;

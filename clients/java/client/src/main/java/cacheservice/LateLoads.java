@@ -17,5 +17,5 @@ final class LateLoads {
     return time != null && System.nanoTime() - time < 60 * Nodes.SECOND;
   }
 
-  private int slot(String key) { return Math.floorMod(CacheClient.namespaceOf(key).hashCode(), seenAt.length()); }
+  private int slot(String key) { return Math.floorMod(StoredClient.namespaceOf(key).hashCode(), seenAt.length()); }
 }

@@ -51,8 +51,8 @@ public final class NearCache {
     return new NearCache(isOn, prefixes, limit);
   }
 
-  /** The current context, in which no read uses a copy. It is for a load that runs without a {@link Claim}. */
-  public static Context bypassed() { return IS_BYPASSED.get() ? Context.current() : Context.current().withValue(IS_BYPASSED, true); }
+  /** Returns a context like this one, in which no read uses a copy. It is for a load that runs without a {@link Claim}. */
+  public static Context bypassedIn(Context context) { return IS_BYPASSED.get(context) ? context : context.withValue(IS_BYPASSED, true); }
 
   public boolean isOn() { return isOn; }
 

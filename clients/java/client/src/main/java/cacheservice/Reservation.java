@@ -14,36 +14,38 @@ import java.util.concurrent.CompletableFuture;
  * <p>The futures never fail. After an error the reservation is lost, and stores nothing.
  */
 public final class Reservation {
-  public static final Reservation LOST = new Reservation(null, null, 0, false);
+  public static final Reservation LOST = new Reservation(null, null, null, 0, false);
   static final ByteString PLACEHOLDER = ByteString.fromHex("C143533F").concat(ByteString.copyFromUtf8("reserved"));
   /** For so long, {@link EntryOptions#ifReserved} spares a placeholder. Its writer may have ended. */
   static final double SPARED_SECONDS = 10;
   private static final double TTL_SECONDS = 600;
 
-  private final CacheClient client;
+  private final StoredClient client;
+  private final Scope scope;
   private final String key;
   private final long version;
   private final boolean isVacant;
 
-  Reservation(CacheClient client, String key, long version, boolean isVacant) {
+  Reservation(StoredClient client, Scope scope, String key, long version, boolean isVacant) {
     this.client = client;
+    this.scope = scope;
     this.key = key;
     this.version = version;
     this.isVacant = isVacant;
   }
 
-  static CompletableFuture<Reservation> take(CacheClient client, String key) {
+  static CompletableFuture<Reservation> take(StoredClient client, Scope scope, String key) {
     return client.read(key, false).thenCompose(entry -> switch (entry.getOutcome()) {
       case GET_OUTCOME_HIT, GET_OUTCOME_STALE ->
-          completedFuture(new Reservation(client, key, entry.getVersion(), entry.getValue().equals(PLACEHOLDER)));
-      default -> client.set(placeholder(key).setIfAbsent(true)).thenApply(response -> of(client, key, response));
+          completedFuture(new Reservation(client, scope, key, entry.getVersion(), entry.getValue().equals(PLACEHOLDER)));
+      default -> client.set(placeholder(key).setIfAbsent(true)).thenApply(response -> of(client, scope, key, response));
     }).exceptionally(error -> lost(key, error));
   }
 
   static SetRequest.Builder placeholder(String key) { return SetRequest.newBuilder().setKey(key).setValue(PLACEHOLDER).setTtlSeconds(TTL_SECONDS); }
 
-  static Reservation of(CacheClient client, String key, SetResponse placed) {
-    return placed != null && placed.getOutcome() == SetOutcome.SET_OUTCOME_STORED ? new Reservation(client, key, placed.getVersion(), true) : LOST;
+  static Reservation of(StoredClient client, Scope scope, String key, SetResponse placed) {
+    return placed != null && placed.getOutcome() == SetOutcome.SET_OUTCOME_STORED ? new Reservation(client, scope, key, placed.getVersion(), true) : LOST;
   }
 
   /** The version that the entry must keep, or 0 if the reservation is known to be lost. */
@@ -58,7 +60,7 @@ public final class Reservation {
   /** The result says whether the value is known to be stored. */
   public <T> CompletableFuture<Boolean> store(T value, EntryOptions<T> options) {
     if (this == LOST) return completedFuture(false);
-    return completedFuture(value).thenCompose(same -> replace(options.request(key, value, client.compressAbove)))
+    return completedFuture(value).thenCompose(same -> replace(scope.options(key, options).request(key, value, client.compressAbove)))
         .exceptionally(error -> lost(key, error)).thenApply(result -> result != LOST);
   }
 
@@ -70,7 +72,7 @@ public final class Reservation {
 
   private CompletableFuture<Reservation> replace(SetRequest.Builder entry) {
     if (!client.isAvailable()) return completedFuture(LOST);
-    return client.set(entry.setIfVersion(version)).handle((response, error) -> error == null ? of(client, key, response) : lost(key, error));
+    return client.set(entry.setIfVersion(version)).handle((response, error) -> error == null ? of(client, scope, key, response) : lost(key, error));
   }
 
   private static Reservation lost(String key, Throwable thrown) {

@@ -223,7 +223,7 @@ class CacheClientTest {
       })).toList();
       holder.fill("shared");
       waiting.forEach(CompletableFuture::join);
-      assertTrue(lonely.nodes.executor.getLargestPoolSize() < 300, "threads: " + lonely.nodes.executor.getLargestPoolSize());
+      assertTrue(lonely.stored.nodes.executor.getLargestPoolSize() < 300, "threads: " + lonely.stored.nodes.executor.getLargestPoolSize());
     }
   }
 

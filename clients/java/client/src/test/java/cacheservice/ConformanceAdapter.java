@@ -5,6 +5,7 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import cacheservice.v1.*;
 import com.google.gson.*;
+import com.google.protobuf.Message;
 import io.grpc.Context;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
@@ -30,6 +31,7 @@ public class ConformanceAdapter {
   static final ScheduledExecutorService TIMER = Executors.newScheduledThreadPool(1);
   static final Map<Long, Context.CancellableContext> CALLS = new ConcurrentHashMap<>();
   static final Map<Long, CompletableFuture<Request>> LOADS = new ConcurrentHashMap<>();
+  static final ThreadLocal<String> TENANT = new ThreadLocal<>();
   static volatile CacheClient client;
 
   static class HttpError extends Exception {
@@ -76,6 +78,7 @@ public class ConformanceAdapter {
 
   static void respond(Request request, Context context) {
     var response = new HashMap<String, Object>(Map.of("id", request.number("id")));
+    TENANT.set(request.text("tenant"));
     try {
       response.put("result", run(request.text("op"), request.text("key"), request));
     } catch (CacheServiceException error) {
@@ -117,18 +120,19 @@ public class ConformanceAdapter {
       case "get_or_load" -> client.getOrLoad(key, request.options(), () -> load(request.number("id")));
       case "delete_many" -> client.deleteAll(request.texts("keys"));
       case "invalidate_tag" -> client.invalidateTag(request.text("tag"));
+      case "invalidate_tenant" -> client.invalidateTenant(request.text("name"));
       case "invalidate_prefix" -> !request.has("over_ms") ? client.invalidatePrefix(request.text("prefix")) : write(getInvalidatePrefixMethod(),
-          attempt -> InvalidatePrefixRequest.newBuilder().setPrefix(request.text("prefix")).setOverSeconds(request.number("over_ms") / 1e3).build()).getRemoved();
+          InvalidatePrefixRequest.newBuilder().setPrefix(client.scope().pattern(request.text("prefix"))).setOverSeconds(request.number("over_ms") / 1e3).build()).getRemoved();
       case "delete" -> !request.has("if_version") ? client.delete(key) : DeleteOutcome.DELETE_OUTCOME_DELETED == write(getDeleteMethod(),
-          attempt -> DeleteRequest.newBuilder().setKey(key).setIfVersion(Long.parseUnsignedLong(request.text("if_version"))).setAttempt(attempt).build()).getOutcome();
+          DeleteRequest.newBuilder().setKey(stored(key)).setIfVersion(Long.parseUnsignedLong(request.text("if_version"))).build()).getOutcome();
       case "set" -> set(key, request);
       case "touch" -> TouchOutcome.TOUCH_OUTCOME_TOUCHED == write(getTouchMethod(),
-          attempt -> TouchRequest.newBuilder().setKey(key).setTtlSeconds(request.number("ttl_ms") / 1e3).setAttempt(attempt).build()).getOutcome();
+          TouchRequest.newBuilder().setKey(stored(key)).setTtlSeconds(request.number("ttl_ms") / 1e3).build()).getOutcome();
       case "increment" -> String.valueOf(write(getIncrementMethod(),
-          attempt -> IncrementRequest.newBuilder().setKey(key).setDelta(request.number("delta")).setAttempt(attempt).build()).getValue());
+          IncrementRequest.newBuilder().setKey(stored(key)).setDelta(request.number("delta")).build()).getValue());
       case "rate_limit" -> {
-        var decision = write(getRateLimitMethod(), attempt -> RateLimitRequest.newBuilder().setKey(key)
-            .setLimit((int) request.number("limit")).setPeriodSeconds(request.number("period_ms") / 1e3).setAttempt(attempt).build());
+        var decision = write(getRateLimitMethod(), RateLimitRequest.newBuilder().setKey(stored(key))
+            .setLimit((int) request.number("limit")).setPeriodSeconds(request.number("period_ms") / 1e3).build());
         yield Map.of("allowed", decision.getAllowed(), "remaining", decision.getRemaining());
       }
       default -> throw new UnsupportedOperationException(op);
@@ -145,7 +149,11 @@ public class ConformanceAdapter {
     if (request.has("answer_text")) builder.isOutage(error -> error.toString().contains(request.text("answer_text")) ? false : null);
     if (request.has("near_cache")) builder.nearCache(nearCache(request.fields.get("near_cache")));
     client = builder.classifier(new HttpErrors()).build();
+    if (request.has("tenants")) client = client.withTenants(Tenants.of(TENANT).shared(new Request(request.fields.getAsJsonObject("tenants")).texts("shared")));
   }
+
+  /** For the calls that the library lacks. */
+  static String stored(String key) { return client.scope().key(key); }
 
   static NearCache nearCache(JsonElement argument) {
     if (!argument.isJsonObject()) return NearCache.OFF;
@@ -160,18 +168,22 @@ public class ConformanceAdapter {
   static String set(String key, Request request) {
     if (request.is("if_absent")) {
       if (!client.setIfAbsent(key, request.value(), request.options())) return null;
-      return Long.toUnsignedString(newBlockingStub(client.channel()).get(GetRequest.newBuilder().setKey(key).build()).getVersion());
+      return Long.toUnsignedString(newBlockingStub(client.withoutTenants().channel()).get(GetRequest.newBuilder().setKey(stored(key)).build()).getVersion());
     }
     if (!request.is("if_present") && !request.has("if_version")) return Long.toUnsignedString(client.set(key, request.value(), request.options()));
-    var set = request.options().request(key, request.value(), client.compressAbove).setIfPresent(true);
+    var set = client.scope().options(key, request.options()).request(stored(key), request.value(), client.stored.compressAbove).setIfPresent(true);
     if (request.has("if_version")) set.setIfVersion(Long.parseUnsignedLong(request.text("if_version")));
-    var response = write(getSetMethod(), attempt -> set.setAttempt(attempt).build());
+    var response = write(getSetMethod(), set.build());
     return response.getOutcome() == SetOutcome.SET_OUTCOME_STORED ? Long.toUnsignedString(response.getVersion()) : null;
   }
 
-  static <Q, R> R write(MethodDescriptor<Q, R> method, Function<Attempt, Q> request) {
+  /** The request is built at once, because a retry runs in a thread that lacks the tenant. */
+  @SuppressWarnings("unchecked")
+  static <Q extends Message, R> R write(MethodDescriptor<Q, R> method, Q request) {
+    var field = request.getDescriptorForType().findFieldByName("attempt");
+    Function<Attempt, Q> attempts = attempt -> field == null ? request : (Q) request.toBuilder().setField(field, attempt).build();
     try {
-      return client.nodes.call(method, Nodes.Kind.WRITE, client.nodes.timeout, request, response -> List.of()).join();
+      return client.stored.nodes.call(method, Nodes.Kind.WRITE, client.stored.nodes.timeout, attempts, response -> List.of()).join();
     } catch (CompletionException error) {
       throw (RuntimeException) error.getCause();
     }

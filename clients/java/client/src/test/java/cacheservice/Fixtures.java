@@ -8,6 +8,7 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.Callable;
 
 /** The test vectors, and a real node that ends with the JVM. */
 public final class Fixtures {
@@ -30,7 +31,8 @@ public final class Fixtures {
     var script = """
         import sys
         from cacheservice.testing import LocalCluster
-        with LocalCluster(1, lease_seconds=3600, slow_failure_seconds=3600, max_in_flight=8000) as cluster:
+        exact = {"exact": {"near_cache": True}}
+        with LocalCluster(1, lease_seconds=3600, slow_failure_seconds=3600, max_in_flight=8000, namespaces=exact) as cluster:
             print(cluster.addresses[0], flush=True)
             sys.stdin.read()
         """;
@@ -44,5 +46,17 @@ public final class Fixtures {
     }
   }
 
-  public static CacheClient client() { return CacheClient.builder(address()).timeout(Duration.ofSeconds(30)).build(); }
+  public static CacheClient.Builder builder() { return CacheClient.builder(address()).timeout(Duration.ofSeconds(30)); }
+
+  public static CacheClient client() { return builder().build(); }
+
+  /** Repeats a read until copies have served it three times in a row, and returns its result. */
+  public static <T> T untilLocal(CacheClient client, Callable<T> read) throws Exception {
+    for (int inARow = 0; ; ) {
+      long before = client.nearCacheStats().hits();
+      T result = read.call();
+      inARow = client.nearCacheStats().hits() > before ? inARow + 1 : 0;
+      if (inARow == 3) return result;
+    }
+  }
 }

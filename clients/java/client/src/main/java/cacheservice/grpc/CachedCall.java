@@ -11,6 +11,7 @@ import com.google.protobuf.Message;
 import com.google.rpc.RetryInfo;
 import io.grpc.*;
 import io.grpc.protobuf.StatusProto;
+import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicLong;
@@ -32,11 +33,9 @@ final class CachedCall<Q, R> extends HeldCall<Q, R> {
   @Override void serve(Message fields) {
     var key = policy.keyOf(fields, headers);
     if (key != null) {
-      var tags = policy.tagsOf(fields);
-      var codec = new Shape.Codec<>(call.getMethodDescriptor(), policy.mark);
-      isPending = owner.invalidations.covers(key, tags);
-      try { // While an invalidation is pending, nobody shares the load, but it needs a permit of the same origin.
-        claim = owner.client.claim(isPending ? key + "#" + UUID.randomUUID() : key, policy.options(codec).tags(tags));
+      try {
+        var scope = owner.scopeOf(headers);
+        if (scope.has(key)) claim = claim(scope.key(key), scope.tags(key, policy.tagsOf(fields)));
       } catch (LoadFailed | DeadlineExceeded | Cancelled | Overloaded error) {
         refuse(error);
         return;
@@ -48,6 +47,13 @@ final class CachedCall<Q, R> extends HeldCall<Q, R> {
     if (claim == null) runHandler();
     else if (claim.mustLoad()) claim.context().run(this::runHandler);
     else send(cached(claim.value()), "hit", claim.hasWaited() ? "fwd=miss; collapsed" : "hit");
+  }
+
+  /** While an invalidation is pending, nobody shares the load, but it needs a permit of the same origin. */
+  private Claim<R> claim(String key, List<String> tags) {
+    var codec = new Shape.Codec<>(call.getMethodDescriptor(), policy.mark);
+    isPending = owner.invalidations.covers(key, tags);
+    return owner.client.claim(isPending ? key + "#" + UUID.randomUUID() : key, policy.options(codec).tags(tags));
   }
 
   @Override CompletableFuture<Boolean> handlerEnded(Reply<R> reply) {

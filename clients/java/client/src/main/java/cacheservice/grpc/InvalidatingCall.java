@@ -2,6 +2,7 @@ package cacheservice.grpc;
 
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
+import cacheservice.CacheServiceException.InvalidArgument;
 import cacheservice.grpc.Invalidations.Name;
 import cacheservice.grpc.Invalidations.Result;
 import com.google.protobuf.Message;
@@ -22,8 +23,16 @@ final class InvalidatingCall<Q, R> extends HeldCall<Q, R> {
   }
 
   @Override void serve(Message fields) {
-    policy.keysRemovedBy(fields).forEach(key -> names.add(new Name(key, false)));
-    policy.tagsOf(fields).forEach(tag -> names.add(new Name(tag, true)));
+    try {
+      var scope = owner.scopeOf(headers);
+      policy.keysRemovedBy(fields).forEach(key -> names.add(new Name(scope.key(key), false)));
+      policy.tagsOf(fields).forEach(tag -> names.add(new Name(scope.tag(tag), true)));
+    } catch (InvalidArgument error) {
+      hasEnded.set(true);
+      var why = "the call's cached responses cannot be invalidated: " + error.getMessage();
+      send(Reply.of(Status.FAILED_PRECONDITION.withDescription(why)), "skipped", null);
+      return;
+    }
     runHandler();
   }
 

@@ -3,6 +3,7 @@ package cacheservice.grpc;
 import static cacheservice.grpc.FieldTemplate.require;
 
 import cacheservice.CacheClient;
+import cacheservice.Scope;
 import cacheservice.v1.CachePolicy;
 import cacheservice.v1.InvalidationPolicy;
 import cacheservice.v1.Options;
@@ -25,17 +26,24 @@ import java.util.*;
  * <p>A hit skips the handler and all later interceptors, so authentication must run before this one. A call waits for
  * the cache in its own thread, so the server must not use {@code directExecutor()}.
  *
+ * <p>Tenants have keys and tags of their own if the client is a view from {@code withTenants}, or with {@link
+ * Builder#tenantHeader}. Without a tenant, a call bypasses the cache, or fails with FAILED_PRECONDITION before its handler
+ * runs if it would invalidate.
+ *
  * <p>The handler starts only when the request has arrived, and may respond from any thread. A response is not stored if
  * its call has ended first. The namespace's handlers are then detached for a minute: they learn that their caller has
  * left only after ten seconds, and their responses are stored. A thrown NOT_FOUND is not cached, so pass it to {@code
  * onError}. Calls with a deadline of less than a second fail until the client has noticed that all nodes hang.
  */
 public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCloseable {
+  /** It takes names as they are stored. */
   final CacheClient client;
   final Metrics metrics;
   final Invalidations invalidations;
   /** By gRPC's name, such as shop.Catalog/GetProduct. */
   final Map<String, MethodPolicy> methods;
+  private final CacheClient view;
+  private final Metadata.Key<String> tenantHeader;
 
   /** @param files those that define the server's services, such as {@code ShopProto.getDescriptor()} */
   public static Builder builder(CacheClient client, FileDescriptor... files) { return new Builder(client, files); }
@@ -45,6 +53,7 @@ public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCl
     private final Map<String, MethodDescriptor> descriptors = new TreeMap<>();
     private final Map<String, List<Message>> policies = new TreeMap<>();
     private Metrics metrics = new Metrics();
+    private Metadata.Key<String> tenantHeader;
 
     private Builder(CacheClient client, FileDescriptor[] files) {
       this.client = client;
@@ -57,6 +66,16 @@ public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCl
 
     /** Like {@link #cache}, for a method that changes what others return. */
     public Builder invalidate(String method, InvalidationPolicy policy) { return add(method, policy); }
+
+    /**
+     * Takes the tenant from a header, in place of the client's source. Your authentication must set it, and remove what
+     * the caller has sent. The client's shared prefixes still apply.
+     */
+    public Builder tenantHeader(String name) {
+      require(name.matches("[\\w.-]+") && !name.toLowerCase(Locale.ROOT).endsWith("-bin"), "tenantHeader must be the name of a text header, got \"" + name + "\"");
+      tenantHeader = Metadata.Key.of(name, Metadata.ASCII_STRING_MARSHALLER);
+      return this;
+    }
 
     public Builder metrics(OpenTelemetry telemetry) {
       metrics = Metrics.of(telemetry);
@@ -100,7 +119,9 @@ public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCl
 
   private ResponseCacheInterceptor(Builder builder, Map<String, MethodPolicy> methods) {
     this.methods = methods;
-    client = builder.client;
+    view = builder.client;
+    client = view.withoutTenants();
+    tenantHeader = builder.tenantHeader;
     metrics = builder.metrics;
     invalidations = new Invalidations(client, metrics);
   }
@@ -110,6 +131,15 @@ public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCl
     if (policy == null) return next.startCall(call, headers);
     call.request(2); // A second request is an error, which only shows if it is asked for.
     return policy.cache == null ? new InvalidatingCall<>(this, policy, call, headers, next) : new CachedCall<>(this, policy, call, headers, next);
+  }
+
+  /** Of several values, one may be the caller's own. And gRPC has replaced bytes that are not ASCII, so two tenants could look the same. */
+  Scope scopeOf(Metadata headers) {
+    if (tenantHeader == null) return view.scope();
+    var values = new ArrayList<String>();
+    if (headers.containsKey(tenantHeader)) headers.getAll(tenantHeader).forEach(values::add);
+    boolean isClear = values.size() == 1 && values.get(0).length() <= Scope.MAX_TENANT_BYTES && !values.get(0).contains("\uFFFD");
+    return view.forTenant(isClear ? values.get(0) : null).scope();
   }
 
   /** Makes the last attempt at invalidations that have failed. Call it after the server has stopped, and before closing the client. */

@@ -1,6 +1,7 @@
 package cacheservice.near;
 
 import cacheservice.NearCache;
+import cacheservice.Scope;
 import cacheservice.v1.KeySet;
 import io.grpc.Context;
 import io.grpc.ManagedChannel;
@@ -145,10 +146,12 @@ public final class Holder {
     if (copy != null && !copy.hasPaid()) counts.backOff(key);
   }
 
-  /** Whether the client's own option asks for copies of the key. */
+  /** Whether the client's own option asks for copies of the key, as it is stored or as a tenant has named it. */
   boolean isNamed(String key) {
     var prefixes = option.prefixes();
-    for (int i = 0; i < prefixes.size(); i++) if (key.startsWith(prefixes.get(i))) return true;
+    if (prefixes.isEmpty()) return false;
+    var named = Scope.callerKey(key);
+    for (int i = 0; i < prefixes.size(); i++) if (key.startsWith(prefixes.get(i)) || named.startsWith(prefixes.get(i))) return true;
     return false;
   }
 

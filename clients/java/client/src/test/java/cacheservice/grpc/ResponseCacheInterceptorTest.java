@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.*;
 import cacheservice.CacheClient;
 import cacheservice.EntryOptions;
 import cacheservice.Fixtures;
+import cacheservice.NearCache;
 import cacheservice.ValueCodec;
 import cacheservice.v1.CachePolicy;
 import cacheservice.v1.InvalidationPolicy;
@@ -33,7 +34,7 @@ import org.junit.jupiter.params.provider.ValueSource;
 
 @Timeout(value = 60, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class ResponseCacheInterceptorTest {
-  final CacheClient cache = Fixtures.client();
+  CacheClient cache = Fixtures.client();
 
   @AfterEach void close() { cache.close(); }
 
@@ -136,6 +137,21 @@ class ResponseCacheInterceptorTest {
         };
       }
     };
+  }
+
+  @Test void theNearCacheServesResponsesUntilTheServiceChangesThem() throws Exception {
+    cache.close();
+    cache = Fixtures.builder().nearCache(NearCache.of("product:")).build();
+    var rows = new ConcurrentLinkedQueue<>(List.of("Teapot", "Kettle"));
+    var service = new CatalogGrpc.CatalogImplBase() {
+      @Override public void get(Ask request, StreamObserver<Answer> response) { respond(response, rows.remove()); }
+      @Override public void update(Ask request, StreamObserver<Answer> response) { respond(response, ""); }
+    };
+    serve(service, afterCancellation(() -> {}), (stub, request) -> {
+      assertEquals("Teapot", Fixtures.untilLocal(cache, () -> stub.get(request).get().getText()));
+      stub.update(request).get();
+      assertEquals("Kettle", stub.get(request).get().getText());
+    });
   }
 
   @Test void aHandlerLearnsThatItsCallIsReady() throws Exception {

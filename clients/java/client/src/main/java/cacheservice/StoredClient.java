@@ -1,0 +1,223 @@
+package cacheservice;
+
+import static cacheservice.Nodes.SECOND;
+import static cacheservice.v1.CacheServiceGrpc.*;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import cacheservice.CacheServiceException.*;
+import cacheservice.Nodes.Kind;
+import cacheservice.v1.*;
+import io.grpc.*;
+import java.util.*;
+import java.util.concurrent.*;
+
+/** What the views of one {@link CacheClient} share: its state, and its calls on keys and tags as they are stored. */
+final class StoredClient {
+  /** From this version of their protocol on, nodes know the filter in a prefix. */
+  private static final int FILTER_PROTOCOL = 16;
+
+  final Nodes nodes;
+  final NearReads near;
+  final LocalLoads localLoads;
+  final LateLoads lateLoads = new LateLoads();
+  final Set<Claim<?>> leases = ConcurrentHashMap.newKeySet();
+  final long maxWait;
+  final int compressAbove;
+  final ErrorKinds errorKinds;
+  final Channel channel;
+  private final Runnable endMetrics;
+
+  StoredClient(CacheClient.Builder builder) {
+    var headers = new Metadata();
+    if (builder.token != null) headers.put(Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER), "Bearer " + builder.token);
+    nodes = new Nodes(builder.addresses, builder.credentials, builder.serverName, headers, builder.timeout.toNanos(), builder.nearCache);
+    near = new NearReads(nodes);
+    channel = ClientInterceptors.intercept(nodes.router, nodes.ownWrites);
+    endMetrics = builder.telemetry == null ? () -> {} : NearCacheMetrics.observe(builder.telemetry, builder.addresses.get(0), nodes.holder);
+    localLoads = new LocalLoads(builder.maxLoadsInOutage);
+    maxWait = builder.maxWait.toNanos();
+    compressAbove = builder.compressAbove;
+    errorKinds = new ErrorKinds(List.copyOf(builder.classifiers));
+  }
+
+  // Loading
+
+  <T> CompletableFuture<Claim<T>> claim(String key, EntryOptions<T> options, Scope scope) {
+    return KeyTemplates.isContested(key) ? claimUnshared(key, options, scope) : new Claiming<>(this, key, options, scope).start();
+  }
+
+  /** Nobody shares this load, but it needs a permit of the same origin. */
+  <T> CompletableFuture<Claim<T>> claimUnshared(String key, EntryOptions<T> options, Scope scope) {
+    return new Claiming<>(this, key + "#" + UUID.randomUUID(), options.unless(value -> true), scope).start();
+  }
+
+  <T> Cached<T> copyForLoad(String key, EntryOptions<T> options) {
+    return KeyTemplates.isContested(key) ? null : near.get(key, options.codec, true);
+  }
+
+  // Reading
+
+  <T> CompletableFuture<T> get(String key, ValueCodec<T> codec) {
+    return near.read(Nodes.checked(key), codec, false).thenCompose(copy ->
+        copy != null ? completedFuture(copy.value()) : read(key, isInLoader()).thenApply(entry -> valueOf(key, entry, codec)));
+  }
+
+  <T> CompletableFuture<Optional<Cached<T>>> find(String key, ValueCodec<T> codec) {
+    return near.read(Nodes.checked(key), codec, false).thenCompose(copy ->
+        copy == null ? lookup(key, codec) : completedFuture(copy == NearReads.MISS ? Optional.empty() : Optional.of(copy)));
+  }
+
+  <T> CompletableFuture<Optional<Cached<T>>> lookup(String key, ValueCodec<T> codec) {
+    return read(key, isInLoader()).thenApply(entry -> Optional.ofNullable(Values.decode(key, entry.getOutcome(), entry.getValue(), codec)));
+  }
+
+  <T> CompletableFuture<Map<String, T>> getAll(Collection<String> keys, ValueCodec<T> codec) {
+    var all = keys.stream().map(Nodes::checked).toList();
+    return near.ask(all, false).thenCompose(unused -> {
+      var found = new LinkedHashMap<String, T>();
+      var rest = new ArrayList<String>();
+      for (var key : all) {
+        var copy = near.get(key, codec, false);
+        if (copy == null) rest.add(key);
+        if (copy == null || copy.value() != null) found.put(key, copy == null ? null : copy.value()); // Null keeps its place.
+      }
+      return readInto(found, rest, codec).thenApply(count -> found);
+    });
+  }
+
+  private <T> CompletableFuture<Long> readInto(Map<String, T> found, List<String> keys, ValueCodec<T> codec) {
+    boolean inLoader = isInLoader();
+    return new Batches<String>(key -> 3 * key.length(), batch -> {
+      var request = BatchGetRequest.newBuilder().addAllKeys(batch).setInLoader(inLoader).build();
+      return read(getBatchGetMethod(), request).thenCompose(response -> {
+        CompletableFuture<Long> done = completedFuture(0L);
+        for (int i = 0; i < batch.size(); i++) { // A row that failed, as for the size of the response, is read alone.
+          var key = batch.get(i);
+          var row = response.getResults(i);
+          done = done.thenCompose(unused -> row.hasError() ? read(key, inLoader) : completedFuture(row.getResponse())).thenApply(entry -> {
+            found.compute(key, (same, old) -> valueOf(key, entry, codec));
+            return 0L;
+          });
+        }
+        return done;
+      });
+    }).inOrder(keys);
+  }
+
+  CompletableFuture<GetResponse> read(String key, boolean inLoader) {
+    return read(getGetMethod(), GetRequest.newBuilder().setKey(Nodes.checked(key)).setInLoader(inLoader).build());
+  }
+
+  private <Q, R> CompletableFuture<R> read(MethodDescriptor<Q, R> method, Q request) {
+    if (nodes.isDown()) return CompletableFuture.failedFuture(new Unavailable("no node responds"));
+    return nodes.call(method, Kind.PLAIN, Nodes.timeLeft(Context.current(), nodes.timeout), request);
+  }
+
+  // Writing
+
+  /** A node removes the old value if the new one is too large. It cannot if gRPC has refused the whole message. */
+  CompletableFuture<SetResponse> set(SetRequest.Builder request) {
+    var key = request.getKey();
+    localLoads.running.remove(key);
+    return nodes.call(getSetMethod(), Kind.WRITE, nodes.timeout, attempt -> request.setAttempt(attempt).build(), response -> List.of())
+        .exceptionallyCompose(error -> {
+          var retained = nodes.router.topology().getRetainedKeys();
+          boolean removes = error instanceof ResourceExhausted refusal && !refusal.isFromNode() && !request.getIfAbsent()
+              && retained.getByDefault() == retained.getExceptionsList().contains(namespaceOf(key));
+          var removed = removes ? delete(DeleteRequest.newBuilder().setKey(key), nodes.timeout) : completedFuture(null);
+          return removed.handle((response, ignored) -> { throw (CacheServiceException) error; });
+        });
+  }
+
+  CompletableFuture<Void> setAll(List<SetRequest> requests) {
+    requests.forEach(request -> localLoads.running.remove(request.getKey()));
+    return new Batches<SetRequest>(SetRequest::getSerializedSize, batch -> {
+      if (batch.size() == 1) return set(batch.get(0).toBuilder()).thenApply(response -> 0L);
+      return nodes.call(getBatchSetMethod(), Kind.WRITE, nodes.timeout, attempt -> {
+        var request = BatchSetRequest.newBuilder();
+        for (var row : batch) {
+          request.addRequests(row.toBuilder().setAttempt(attempt.toBuilder().setRequestId(attempt.getRequestId() + request.getRequestsCount())));
+        }
+        return request.build();
+      }, response -> response.getResultsList().stream().filter(SetResult::hasError).map(SetResult::getError).toList()).thenApply(response -> 0L);
+    }).apart(requests, request -> waitingNamespace(request.getKey())).thenApply(unused -> null);
+  }
+
+  CompletableFuture<Boolean> delete(String key) {
+    localLoads.running.remove(key);
+    return delete(DeleteRequest.newBuilder().setKey(Nodes.checked(key)), nodes.timeout).thenApply(StoredClient::isDeleted);
+  }
+
+  CompletableFuture<DeleteResponse> delete(DeleteRequest.Builder request, long limit) {
+    return nodes.call(getDeleteMethod(), Kind.WRITE, limit, attempt -> request.setAttempt(attempt).build(), response -> List.of());
+  }
+
+  CompletableFuture<Long> deleteAll(Collection<String> keys) {
+    keys.forEach(localLoads.running::remove);
+    return new Batches<String>(key -> 3 * key.length(), batch -> nodes.call(
+        getBatchDeleteMethod(), Kind.REMOVAL, nodes.timeout, attempt -> BatchDeleteRequest.newBuilder().addAllKeys(batch).build(),
+        response -> response.getResultsList().stream().filter(DeleteResult::hasError).map(DeleteResult::getError).toList())
+        .thenApply(response -> response.getResultsList().stream().filter(row -> isDeleted(row.getResponse())).count()))
+        .apart(keys, key -> waitingNamespace(Nodes.checked(key)));
+  }
+
+  CompletableFuture<Long> invalidateTags(List<String> tags) {
+    return invalidate(getInvalidateTagMethod(), InvalidateTagRequest.newBuilder().addAllTags(tags).build()).thenApply(InvalidateTagResponse::getRemoved);
+  }
+
+  CompletableFuture<Long> invalidatePattern(String pattern) {
+    var request = InvalidatePrefixRequest.newBuilder().setPrefix(Nodes.checked(pattern)).build();
+    var sent = !pattern.contains(Scope.FILTER) ? invalidate(getInvalidatePrefixMethod(), request) : topology().thenCompose(topology -> {
+      requireFilters(topology);
+      return invalidate(getInvalidatePrefixMethod(), request);
+    });
+    return sent.thenApply(InvalidatePrefixResponse::getRemoved);
+  }
+
+  private <Q, R> CompletableFuture<R> invalidate(MethodDescriptor<Q, R> method, Q request) {
+    localLoads.running.clear();
+    return nodes.call(method, Kind.REMOVAL, nodes.isDown() ? nodes.timeout : Math.max(nodes.timeout, 10 * SECOND), request);
+  }
+
+  private CompletableFuture<Topology> topology() {
+    var known = nodes.router.topology();
+    if (known.getMembersCount() > 0) return completedFuture(known);
+    return nodes.call(ClusterServiceGrpc.getDescribeMethod(), Kind.PLAIN, nodes.timeout, DescribeRequest.getDefaultInstance())
+        .thenApply(DescribeResponse::getTopology);
+  }
+
+  /** An older node would take the filter for a part of the prefix, and remove nothing. */
+  static void requireFilters(Topology topology) {
+    for (var member : topology.getMembersList()) {
+      boolean isGone = member.getState() == MemberState.MEMBER_STATE_DEAD || member.getState() == MemberState.MEMBER_STATE_LEFT;
+      if (isGone || member.getProtocol() == 0 || member.getProtocol() >= FILTER_PROTOCOL) continue;
+      throw new FailedPrecondition("the node " + member.getNodeId() + " is too old to remove a tenant's keys in several namespaces; upgrade it");
+    }
+  }
+
+  boolean isAvailable() { return !nodes.isDown(); }
+
+  void close() {
+    endMetrics.run();
+    var copiesReleased = nodes.holder.close();
+    nodes.unlessDone(copiesReleased, Math.min(nodes.timeout, SECOND / 2), () -> copiesReleased.complete(null));
+    leases.forEach(Claim::abandon);
+    var released = CompletableFuture.allOf(leases.stream().map(claim -> claim.released).toArray(CompletableFuture[]::new));
+    nodes.unlessDone(released, nodes.timeout, () -> released.complete(null));
+    if (isAvailable() && !nodes.executor.isShutdown()) CompletableFuture.allOf(released, copiesReleased).join();
+    nodes.close();
+  }
+
+  static String namespaceOf(String key) { return key.substring(0, Math.max(0, key.indexOf(':'))); }
+
+  private String waitingNamespace(String key) { return nodes.holder.isExact(key) ? namespaceOf(key) : null; }
+
+  private boolean isInLoader() { return !Claim.enclosingKeys(this).isEmpty(); }
+
+  private static boolean isDeleted(DeleteResponse response) { return response.getOutcome() == DeleteOutcome.DELETE_OUTCOME_DELETED; }
+
+  private static <T> T valueOf(String key, GetResponse entry, ValueCodec<T> codec) {
+    var found = Values.decodeOrMiss(key, entry.getOutcome(), entry.getValue(), codec);
+    return found == null ? null : found.value();
+  }
+}
