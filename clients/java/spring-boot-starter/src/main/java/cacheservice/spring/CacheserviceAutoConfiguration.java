@@ -6,6 +6,7 @@ import cacheservice.CacheServiceException.DeadlineExceeded;
 import cacheservice.CacheServiceException.LoadFailed;
 import cacheservice.CacheServiceException.Overloaded;
 import cacheservice.ErrorClassifier;
+import cacheservice.Tenants;
 import io.micrometer.core.instrument.FunctionCounter;
 import io.micrometer.core.instrument.Gauge;
 import io.micrometer.core.instrument.MeterRegistry;
@@ -56,18 +57,21 @@ public final class CacheserviceAutoConfiguration {
   @ConditionalOnMissingBean
   CacheClient cacheserviceClient(
       CacheserviceProperties properties, ObjectProvider<SslBundles> bundles, ObjectProvider<SslProperties> files,
-      ObjectProvider<ErrorClassifier> classifiers, ApplicationContext context) {
+      ObjectProvider<ErrorClassifier> classifiers, ObjectProvider<Tenants> declared, ApplicationContext context) {
+    Tenants tenants = declared.getIfAvailable();
     var builder =
         CacheClient.builder(properties.addresses())
             .timeout(properties.timeout())
             .maxLoadsInOutage(properties.maxLoadsInOutage())
+            .nearCache(properties.nearCacheOption())
             .serverName(properties.ssl().serverName())
             .token(properties.token());
     classifiers.orderedStream().forEach(builder::classifier);
     if (properties.ssl().bundle() != null) {
       builder.tls(RenewedTls.credentials(properties.ssl().bundle(), bundles.getObject(), files.getIfAvailable(), context));
     }
-    return builder.classifier(new SpringErrors()).build();
+    CacheClient client = builder.classifier(new SpringErrors()).build();
+    return tenants == null ? client : client.withTenants(properties.withSharedCaches(tenants));
   }
 
   @Bean
@@ -143,6 +147,16 @@ public final class CacheserviceAutoConfiguration {
       Tags tags = Tags.of("cache.manager", name.replaceFirst("(?i)(?<=.)cacheManager$", ""));
       Gauge.builder("cacheservice.evictions.pending", manager.evictions, Evictions::pending).tags(tags).register(registry);
       FunctionCounter.builder("cacheservice.evictions.dropped", manager.evictions, each -> each.dropped.sum())
+          .tags(tags)
+          .register(registry);
+      FunctionCounter.builder("cacheservice.client.near_cache.hits", manager.client, client -> client.nearCacheStats().hits())
+          .tags(tags)
+          .register(registry);
+      Gauge.builder("cacheservice.client.near_cache.copies", manager.client, client -> client.nearCacheStats().copies())
+          .tags(tags)
+          .register(registry);
+      Gauge.builder("cacheservice.client.near_cache.size", manager.client, client -> client.nearCacheStats().bytes())
+          .baseUnit("bytes")
           .tags(tags)
           .register(registry);
       manager.forEachCache(cache -> new CacheMeters(cache, tags.and("name", cache.getName())).bindTo(registry));

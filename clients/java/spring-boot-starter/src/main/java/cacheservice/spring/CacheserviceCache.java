@@ -7,6 +7,8 @@ import cacheservice.CacheClient;
 import cacheservice.CacheServiceException;
 import cacheservice.EntryOptions;
 import cacheservice.Reservation;
+import cacheservice.Scope;
+import cacheservice.Tenants;
 import cacheservice.ValueCodec;
 import cacheservice.spring.Transaction.Writes;
 import java.time.Duration;
@@ -21,6 +23,7 @@ import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.LongAdder;
 import java.util.function.BooleanSupplier;
 import java.util.function.Supplier;
+import java.util.stream.Stream;
 import org.apache.commons.logging.Log;
 import org.apache.commons.logging.LogFactory;
 import org.springframework.cache.Cache;
@@ -29,7 +32,12 @@ import org.springframework.core.ResolvableType;
 import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
 
-/** One of Spring's caches, which is one namespace of the cluster. A parameter {@code transaction} is null outside of one. */
+/**
+ * One of Spring's caches, which is one namespace of the cluster. A parameter {@code transaction} is null outside of one.
+ *
+ * <p>A call takes its {@link #scope} as it enters, and spells its key with that. A key of the type String is a stored one,
+ * so whatever keeps it for later, such as a transaction or a queue, keeps the tenant too. It is null in a read without a tenant.
+ */
 final class CacheserviceCache implements Cache {
   private static final Log LOG = LogFactory.getLog(CacheserviceCache.class);
   private static final long WARNING_NANOS = TimeUnit.SECONDS.toNanos(10);
@@ -37,24 +45,34 @@ final class CacheserviceCache implements Cache {
   final LongAdder hits = new LongAdder(), misses = new LongAdder(), puts = new LongAdder(), removals = new LongAdder();
   /** The keys whose methods have returned a future that is not complete, and the threads that have called them. */
   final Map<String, Thread> openFutures = new ConcurrentHashMap<>();
+  /** It takes keys as they are stored. */
   final CacheClient client;
   final ValueFormat format;
   final Evictions evictions;
   /** For the result of a method, which expires by default. */
   final EntryOptions<Object> loadedOptions;
   private final String name;
+  private final CacheClient view;
   private final KeySpelling keys;
+  /** That of all calls if no entry of this cache belongs to a tenant, or else null. */
+  private final Scope commonScope;
+  /** The shared prefixes that cover a part of this cache. */
+  private final List<String> sharedParts;
   private final Duration timeToLive;
   private final EntryOptions<Object> putOptions;
   private final AtomicLong lastWarning = new AtomicLong(System.nanoTime() - WARNING_NANOS);
 
   CacheserviceCache(
-      String name, CacheserviceProperties properties, CacheClient client, ValueFormat format, Evictions evictions) {
+      String name, CacheserviceProperties properties, CacheClient view, ValueFormat format, Evictions evictions) {
     this.name = name;
-    this.client = client;
+    this.view = view;
     this.format = format;
     this.evictions = evictions;
     keys = new KeySpelling(properties.prefix(), name);
+    client = view.withoutTenants();
+    Scope nobody = view == client ? Scope.PLAIN : view.forTenant(null).scope();
+    commonScope = nobody.isShared(prefix()) ? nobody : null;
+    sharedParts = view.tenants().map(Tenants::sharedPrefixes).orElse(List.of()).stream().filter(part -> part.startsWith(prefix())).toList();
     timeToLive = properties.timeToLive(name);
     putOptions = options(format.codec(ResolvableType.NONE));
     loadedOptions = putOptions.loaded();
@@ -67,15 +85,55 @@ final class CacheserviceCache implements Cache {
 
   @Override
   public CacheClient getNativeCache() {
-    return client;
+    return view;
   }
 
-  String spell(Object key) {
-    return keys.spell(key);
+  boolean hasTenants() {
+    return commonScope == null;
+  }
+
+  Scope scope() {
+    if (commonScope != null) return commonScope;
+    Scope pinned = PinnedCache.scope();
+    return pinned != null ? pinned : view.scope();
+  }
+
+  /** Throws if the key needs a tenant, and there is none. */
+  String spell(Scope scope, Object key) {
+    return scope.key(keys.spell(key));
+  }
+
+  /** Returns null in that case. */
+  String spellForRead(Scope scope, Object key) {
+    String named = keys.spell(key);
+    return scope.has(named) ? scope.key(named) : null;
+  }
+
+  /** Throws if the scope can change no entry of this cache. */
+  void requireTenant(Scope scope) {
+    if (sharedParts.isEmpty()) scope.pattern(prefix());
   }
 
   String prefix() {
     return keys.start();
+  }
+
+  /** Returns the prefixes of all entries that the scope can read. */
+  List<String> prefixes(Scope scope) {
+    if (commonScope != null) return List.of(prefix());
+    return Stream.concat(Stream.of(scope.pattern(prefix())), sharedParts.stream()).toList();
+  }
+
+  /** Returns the one of its scope's {@link #prefixes} that covers the key. */
+  String prefixOf(String key) {
+    if (commonScope != null) return prefix();
+    for (String part : sharedParts) if (key.startsWith(part)) return part;
+    return Scope.namespaceOfTenant(key);
+  }
+
+  /** Whether an eviction of the key has not reached the cluster yet. */
+  boolean isOutdated(String key) {
+    return evictions.covers(key, prefixOf(key));
   }
 
   <T> EntryOptions<T> options(ValueCodec<T> codec) {
@@ -89,7 +147,7 @@ final class CacheserviceCache implements Cache {
   }
 
   boolean isChanged(String key, Transaction transaction) {
-    return transaction != null && transaction.covers(key, prefix());
+    return transaction != null && transaction.covers(key, prefixOf(key));
   }
 
   // Loading
@@ -97,7 +155,7 @@ final class CacheserviceCache implements Cache {
   @Override
   @SuppressWarnings("unchecked")
   public <T> T get(Object key, Callable<T> loader) {
-    String spelled = spell(key);
+    String spelled = spellForRead(scope(), key);
     BooleanSupplier isKept = DecoratedCall.loads(this, spelled);
     try {
       if (isKept == null) return loader.call();
@@ -111,8 +169,9 @@ final class CacheserviceCache implements Cache {
   @Override
   @SuppressWarnings("unchecked")
   public <T> CompletableFuture<T> retrieve(Object key, Supplier<CompletableFuture<T>> loader) {
-    var load = Load.of(this, spell(key), ResolvableType.NONE, value -> true, transaction());
-    return (CompletableFuture<T>) load.getAsync(new Caller(List.of()), () -> (CompletableFuture<Object>) loader.get());
+    Scope scope = scope();
+    var load = Load.of(this, spellForRead(scope, key), ResolvableType.NONE, value -> true, transaction());
+    return (CompletableFuture<T>) load.getAsync(new Caller(List.of(), scope), () -> (CompletableFuture<Object>) loader.get());
   }
 
   /** Stores a value that was loaded without a lease. */
@@ -147,7 +206,7 @@ final class CacheserviceCache implements Cache {
 
   @Override
   public ValueWrapper get(Object key) {
-    String spelled = spell(key);
+    String spelled = spellForRead(scope(), key);
     return lookup(spelled, ResolvableType.NONE, transaction(), !DecoratedCall.reads(this, spelled)).join();
   }
 
@@ -164,8 +223,9 @@ final class CacheserviceCache implements Cache {
   /** Spring runs a method in the thread that completes this future, so a caller that can wait gets a complete one. */
   @Override
   public CompletableFuture<ValueWrapper> retrieve(Object key) {
-    var caller = new Caller(List.of());
-    var found = lookup(spell(key), ResolvableType.NONE, transaction());
+    Scope scope = scope();
+    var caller = new Caller(List.of(), scope);
+    var found = lookup(spellForRead(scope, key), ResolvableType.NONE, transaction());
     if (caller.waits()) found.join();
     return caller.follow(found);
   }
@@ -176,9 +236,9 @@ final class CacheserviceCache implements Cache {
   }
 
   private CompletableFuture<ValueWrapper> lookup(String key, ResolvableType type, Transaction transaction, boolean countsMiss) {
-    if (isChanged(key, transaction) || evictions.covers(key, prefix())) return CompletableFuture.completedFuture(null);
+    if (key == null || isChanged(key, transaction) || isOutdated(key)) return CompletableFuture.completedFuture(null);
     return client
-        .lookupAsync(key, format.codec(type))
+        .findAsync(key, format.codec(type))
         .handle(
             (found, error) -> {
               if (error != null) warn("could not be read", unwrap(error));
@@ -193,7 +253,7 @@ final class CacheserviceCache implements Cache {
   /** If the new value cannot be stored, the old one must not stay. */
   @Override
   public void put(Object key, Object value) {
-    String spelled = spell(key);
+    String spelled = spell(scope(), key);
     Transaction transaction = transaction();
     if (transaction != null) {
       replace(spelled, value, putOptions, client.reserveAsync(spelled).join(), transaction);
@@ -220,7 +280,7 @@ final class CacheserviceCache implements Cache {
       if (!store(reservation, value, options)) evictions.delete(key);
       return;
     }
-    transaction.evicted(key, prefix());
+    transaction.evicted(key, prefixOf(key));
     Reservation vacated = reservation.vacate().join();
     if (vacated == Reservation.LOST) evictions.delete(key);
     else transaction.hold(key, vacated, null, () -> store(vacated, value, options));
@@ -229,7 +289,7 @@ final class CacheserviceCache implements Cache {
   /** It does not wait for a commit, since its entry may be a lock. */
   @Override
   public ValueWrapper putIfAbsent(Object key, Object value) {
-    String spelled = spell(key);
+    String spelled = spell(scope(), key);
     var options = options(format.codecOfAdded());
     for (int attempt = 0; attempt < 3; attempt++) {
       if (client.setIfAbsent(spelled, value, options)) {
@@ -251,12 +311,12 @@ final class CacheserviceCache implements Cache {
 
   @Override
   public boolean evictIfPresent(Object key) {
-    return evict(spell(key), transaction());
+    return evict(spell(scope(), key), transaction());
   }
 
   boolean evict(String key, Transaction transaction) {
     removals.increment();
-    if (transaction != null) transaction.evicted(key, prefix());
+    if (transaction != null) transaction.evicted(key, prefixOf(key));
     return evictions.delete(key);
   }
 
@@ -267,12 +327,12 @@ final class CacheserviceCache implements Cache {
 
   @Override
   public boolean invalidate() {
-    return clear(transaction());
+    return clear(prefixes(scope()), transaction());
   }
 
-  boolean clear(Transaction transaction) {
-    if (transaction != null) transaction.cleared(prefix());
-    return evictions.clear(prefix());
+  boolean clear(List<String> prefixes, Transaction transaction) {
+    if (transaction != null) prefixes.forEach(transaction::cleared);
+    return prefixes.stream().map(evictions::clear).toList().contains(true);
   }
 
   static Throwable unwrap(Throwable error) {

@@ -1,6 +1,7 @@
 package cacheservice.spring;
 
 import cacheservice.CacheClient;
+import cacheservice.Tenants;
 import java.util.ArrayList;
 import java.util.Collection;
 import java.util.List;
@@ -19,6 +20,8 @@ import org.springframework.util.ClassUtils;
  *
  * <p>The starter makes one unless the application has a CacheManager. Declare it yourself to use it beside another.
  *
+ * <p>It keeps tenants apart if the client is a view with tenants, or else if there is a bean of the type {@link Tenants}.
+ *
  * <p>A Flux emits its elements only when all have been loaded. Calls of {@code put} and {@code evict} block, also in
  * reactive code, and do not know of a reactive transaction. {@code putIfAbsent} never waits for a commit, and throws
  * whenever it fails. A transaction holds back at most 10,000 values, and 16 MiB of loaded ones.
@@ -29,21 +32,22 @@ import org.springframework.util.ClassUtils;
  */
 public final class CacheserviceCacheManager implements CacheManager, AutoCloseable {
   final Evictions evictions;
-  private final CacheClient client;
+  final CacheClient client;
   private final CacheserviceProperties properties;
   private final ValueFormat format;
   private final Map<String, CacheserviceCache> caches = new ConcurrentHashMap<>();
   private final List<Consumer<CacheserviceCache>> listeners = new ArrayList<>();
 
   public CacheserviceCacheManager(CacheClient client, CacheserviceProperties properties, ApplicationContext context) {
-    this.client = client;
+    Tenants tenants = client.tenants().orElseGet(() -> context.getBeanProvider(Tenants.class).getIfAvailable());
+    this.client = tenants == null ? client : client.withTenants(properties.withSharedCaches(tenants));
     this.properties = properties;
     var packages = new ArrayList<>(properties.allowedPackages());
     var beans = context.getAutowireCapableBeanFactory();
     if (AutoConfigurationPackages.has(beans)) packages.addAll(AutoConfigurationPackages.get(beans));
     boolean hasHibernate = ClassUtils.isPresent("org.hibernate.Hibernate", getClass().getClassLoader());
     format = new ValueFormat(packages, context.getClassLoader(), hasHibernate ? new HibernateValues(context) : null);
-    evictions = new Evictions(client, format, () -> !(context instanceof Lifecycle lifecycle) || lifecycle.isRunning());
+    evictions = new Evictions(client.withoutTenants(), format, () -> !(context instanceof Lifecycle lifecycle) || lifecycle.isRunning());
     properties.caches().keySet().forEach(this::getCache);
   }
 

@@ -1,12 +1,16 @@
 package cacheservice.spring;
 
+import cacheservice.NearCache;
+import cacheservice.Tenants;
 import java.time.Duration;
 import java.time.temporal.ChronoUnit;
 import java.util.List;
 import java.util.Map;
+import java.util.function.Predicate;
 import org.springframework.boot.context.properties.ConfigurationProperties;
 import org.springframework.boot.context.properties.bind.DefaultValue;
 import org.springframework.boot.convert.DurationUnit;
+import org.springframework.util.unit.DataSize;
 
 /**
  * The starter's properties.
@@ -20,6 +24,7 @@ import org.springframework.boot.convert.DurationUnit;
  * @param maxLoadsInOutage How many loads this process runs at a time while no node responds.
  * @param token Token that identifies this service in the nodes' access file.
  * @param ssl TLS for the connections to the nodes.
+ * @param nearCache Copies of popular entries in this process.
  */
 @ConfigurationProperties(prefix = "cacheservice", ignoreUnknownFields = false)
 public record CacheserviceProperties(
@@ -31,7 +36,8 @@ public record CacheserviceProperties(
     @DefaultValue("2s") @DurationUnit(ChronoUnit.SECONDS) Duration timeout,
     @DefaultValue("16") int maxLoadsInOutage,
     String token,
-    @DefaultValue Tls ssl) {
+    @DefaultValue Tls ssl,
+    @DefaultValue NearCacheSettings nearCache) {
 
   public CacheserviceProperties {
     requireNotNegative(timeToLive);
@@ -41,8 +47,10 @@ public record CacheserviceProperties(
    * The settings of one cache.
    *
    * @param timeToLive How long an entry of this cache is fresh, in place of cacheservice.time-to-live.
+   * @param nearCache Whether to keep copies even if the namespace does not ask for it. They may be up to two seconds old.
+   * @param shared Whether all tenants share the entries of this cache.
    */
-  public record CacheSettings(@DurationUnit(ChronoUnit.SECONDS) Duration timeToLive) {
+  public record CacheSettings(@DurationUnit(ChronoUnit.SECONDS) Duration timeToLive, boolean nearCache, boolean shared) {
     public CacheSettings {
       requireNotNegative(timeToLive);
     }
@@ -55,6 +63,32 @@ public record CacheserviceProperties(
    * @param serverName Name in the nodes' certificates, if it is not the host in their addresses.
    */
   public record Tls(String bundle, String serverName) {}
+
+  /**
+   * The near cache, which has the namespaces with near_cache = true and the caches that ask for it.
+   *
+   * @param enabled Whether this service keeps any copies.
+   * @param maxSize How much memory the copies may take. Without it, all clients in the process share 32MB.
+   */
+  public record NearCacheSettings(@DefaultValue("true") boolean enabled, DataSize maxSize) {
+    public NearCacheSettings {
+      if (maxSize != null && maxSize.toBytes() < 1) throw new IllegalArgumentException("near-cache.max-size must be above 0");
+    }
+  }
+
+  NearCache nearCacheOption() {
+    if (!nearCache.enabled()) return NearCache.OFF;
+    NearCache option = NearCache.of(prefixesOf(CacheSettings::nearCache));
+    return nearCache.maxSize() == null ? option : option.maxBytes(nearCache.maxSize().toBytes());
+  }
+
+  Tenants withSharedCaches(Tenants tenants) {
+    return tenants.shared(prefixesOf(CacheSettings::shared));
+  }
+
+  private List<String> prefixesOf(Predicate<CacheSettings> isChosen) {
+    return caches.keySet().stream().filter(name -> isChosen.test(caches.get(name))).map(name -> new KeySpelling(prefix, name).start()).toList();
+  }
 
   /** Returns null if none is set. */
   Duration timeToLive(String cache) {

@@ -1,5 +1,6 @@
 package cacheservice.spring;
 
+import cacheservice.Scope;
 import io.micrometer.context.ContextSnapshotFactory;
 import java.util.List;
 import java.util.concurrent.Callable;
@@ -41,32 +42,67 @@ final class Caller {
   private final boolean cannotWait = isEventLoop() || RESUMED.get() != null && RESUMED.get().cannotWait;
   private final LocaleContext locale;
   private final UnaryOperator<Runnable> propagation;
+  private Scope scope;
+  /** Whether the method must not run for another tenant than that of the scope. */
+  private boolean needsTenant = true;
   private Runnable decorated = UNDECORATED;
   /** Whether {@link #thread} has the variables that the decorators would carry over. */
   private BooleanSupplier hasVariables = () -> true;
 
   /** Must be created in the caller's thread, where the decorators read its variables. */
-  Caller(List<TaskDecorator> decorators) {
-    this(LocaleContextHolder.getLocaleContext(), MICROMETER ? Micrometer.capture() : UnaryOperator.identity());
+  Caller(List<TaskDecorator> decorators, Scope scope) {
+    this(LocaleContextHolder.getLocaleContext(), MICROMETER ? Micrometer.capture() : UnaryOperator.identity(), scope);
     for (TaskDecorator decorator : decorators) decorated = decorator.decorate(decorated);
   }
 
-  private Caller(LocaleContext locale, UnaryOperator<Runnable> propagation) {
+  private Caller(LocaleContext locale, UnaryOperator<Runnable> propagation, Scope scope) {
     this.locale = locale;
     this.propagation = propagation;
+    this.scope = scope;
+  }
+
+  /** For a call whose caches are only known after it has begun. */
+  void carry(Scope scope) {
+    this.scope = scope;
+  }
+
+  Scope scope() {
+    return scope;
   }
 
   /**
    * Lets this thread, which subscribes to the caller's publisher, wait and run the method in the caller's place.
    * A decorator may clear its variables afterwards, so it is only applied where the subscriber lacks them: in a task of
-   * Reactor's schedulers, or if the key comes out differently.
+   * Reactor's schedulers, or if the key or the tenant comes out differently.
    */
   Caller forSubscriber(BooleanSupplier hasSameKey) {
-    if (Thread.currentThread() == thread) return this;
-    var subscriber = new Caller(locale, propagation);
+    Scope own = scope.hasTenant() ? scope : scope.here(); // A call without a tenant is not cached, so any may run it.
+    if (Thread.currentThread() == thread && own.equals(scope)) return this;
+    var subscriber = new Caller(locale, propagation, own);
+    subscriber.needsTenant = own.equals(scope);
     subscriber.decorated = decorated;
-    subscriber.hasVariables = () -> decorated == UNDECORATED || !isScheduled() && hasSameKey.getAsBoolean();
+    boolean hasTenant = own.isCurrent();
+    subscriber.hasVariables = () -> decorated == UNDECORATED || hasTenant && !isScheduled() && hasSameKey.getAsBoolean();
     return subscriber;
+  }
+
+  /**
+   * A publisher has the tenant of its call, so its value must not reach a subscriber that names another one, in its
+   * thread or in Reactor's context. The threads of schedulers and event loops belong to nobody.
+   */
+  void requireSameTenant(Object subscribersContext) {
+    if (!scope.hasTenant()) return;
+    Scope inThread = scope.here();
+    if (inThread.hasTenant() && !inThread.equals(scope) && !isEventLoop() && !isScheduled()) throw otherTenant();
+    if (!MICROMETER) return;
+    resume(() -> {
+      Scope before = scope.here();
+      Micrometer.within(subscribersContext, () -> { if (!before.isCurrent() && !scope.isCurrent()) throw otherTenant(); });
+    });
+  }
+
+  private static IllegalStateException otherTenant() {
+    return new IllegalStateException("a cached publisher was made for one tenant, and has a subscriber of another. Call its method within Mono.defer");
   }
 
   private static boolean isScheduled() {
@@ -85,9 +121,12 @@ final class Caller {
   /** Runs the method in this thread, with as much of the caller's as possible. */
   <T> T call(Callable<T> method) throws Exception {
     // The task keeps the method's exception from the decorators, which may swallow it.
-    var task = new FutureTask<>(method);
+    var task = new FutureTask<>(() -> {
+      if (needsTenant) scope.requireCurrent();
+      return method.call();
+    });
     // A decorator may clear its variables afterwards, which the caller still needs.
-    resume(Thread.currentThread() == thread && hasVariables.getAsBoolean() ? task : () -> decorate(task));
+    resume(Thread.currentThread() == thread && hasVariables.getAsBoolean() ? task : () -> decorate(() -> scope.run(task)));
     if (!task.isDone()) throw new IllegalStateException("a TaskDecorator has not run the cached method");
     try {
       return task.get();
@@ -125,7 +164,7 @@ final class Caller {
     if (movesLocale) LocaleContextHolder.setLocaleContext(locale);
     RESUMED.set(this);
     try {
-      propagation.apply(task).run();
+      propagation.apply(() -> scope.run(task)).run();
     } finally {
       RESUMED.set(outer);
       if (movesLocale) LocaleContextHolder.setLocaleContext(ownLocale);
@@ -135,9 +174,17 @@ final class Caller {
   /** A class of its own, because the library may be absent. */
   private static final class Micrometer {
     private static final ContextSnapshotFactory SNAPSHOTS = ContextSnapshotFactory.builder().clearMissing(true).build();
+    private static final ContextSnapshotFactory OVERLAYS = ContextSnapshotFactory.builder().build();
 
     static UnaryOperator<Runnable> capture() {
       return SNAPSHOTS.captureAll()::wrap;
+    }
+
+    /** Runs a task with the variables that Reactor's context has values for. */
+    static void within(Object context, Runnable task) {
+      try (var restored = OVERLAYS.setThreadLocalsFrom(context)) {
+        task.run();
+      }
     }
   }
 }

@@ -1,5 +1,6 @@
 package cacheservice.spring;
 
+import java.util.Objects;
 import java.util.concurrent.Callable;
 import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
@@ -44,7 +45,7 @@ final class DecoratedCall {
   static BooleanSupplier loads(CacheserviceCache cache, String key) {
     DecoratedCall call = CURRENT.get();
     if (call == null || !call.isLoading) return () -> true;
-    call.isShared = call.readCache == cache && key.equals(call.readKey);
+    call.isShared = call.readCache == cache && Objects.equals(key, call.readKey);
     return call.isShared ? () -> call.isKept : null;
   }
 

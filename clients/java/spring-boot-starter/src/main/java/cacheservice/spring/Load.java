@@ -36,15 +36,15 @@ final class Load {
   private final EntryOptions<Object> options;
   private volatile boolean hasRun;
 
-  /** {@code transaction} is null outside of one. */
+  /** {@code transaction} is null outside of one, and {@code key} if it lacks a tenant. */
   static Load of(CacheserviceCache cache, String key, ResolvableType type, Predicate<Object> cacheIf, Transaction transaction) {
-    boolean isOutdated = cache.evictions.covers(key, cache.prefix()) && !cache.isChanged(key, transaction);
-    return isOutdated ? unshared(cache, key, type) : new Load(cache, key, type, cacheIf, transaction);
+    boolean isUnshared = key == null || cache.isOutdated(key) && !cache.isChanged(key, transaction);
+    return isUnshared ? unshared(cache, key, type) : new Load(cache, key, type, cacheIf, transaction);
   }
 
   /** It neither reads nor writes the key, but needs a permit like any other. */
   static Load unshared(CacheserviceCache cache, String key, ResolvableType type) {
-    return new Load(cache, key + "#" + UUID.randomUUID(), type, value -> false, null);
+    return new Load(cache, (key == null ? cache.prefix() : key) + "#" + UUID.randomUUID(), type, value -> false, null);
   }
 
   private Load(CacheserviceCache cache, String key, ResolvableType type, Predicate<Object> cacheIf, Transaction transaction) {

@@ -1,6 +1,9 @@
 package cacheservice.spring;
 
 import cacheservice.CacheClient;
+import cacheservice.NearCache;
+import cacheservice.Scope;
+import io.grpc.Context;
 import java.lang.reflect.Method;
 import java.util.ArrayList;
 import java.util.Collection;
@@ -19,6 +22,7 @@ import org.springframework.aop.framework.AopProxyUtils;
 import org.springframework.aop.interceptor.ExposeInvocationInterceptor;
 import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.cache.Cache;
+import org.springframework.cache.interceptor.CacheEvictOperation;
 import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.cache.interceptor.CacheOperation;
 import org.springframework.cache.interceptor.CacheOperationInvoker;
@@ -155,6 +159,15 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     }
   }
 
+  /** Returns null unless the cache is a decorator around one of ours, or is one itself. */
+  private static CacheClient clientBehind(Cache cache) {
+    try {
+      return cache.getNativeCache() instanceof CacheClient client ? client : null;
+    } catch (UnsupportedOperationException hasNoNativeCache) {
+      return null;
+    }
+  }
+
   /** One annotation of one call. */
   private final class Operation extends CacheOperationContext {
     private final CacheOperationMetadata metadata;
@@ -177,11 +190,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     }
 
     boolean hasOnlyDecorator() {
-      try {
-        return getCaches().size() == 1 && getCaches().iterator().next().getNativeCache() instanceof CacheClient;
-      } catch (UnsupportedOperationException hasNoNativeCache) {
-        return false;
-      }
+      return getCaches().size() == 1 && clientBehind(getCaches().iterator().next()) != null;
     }
 
     Object loadDecorated(CacheOperationInvoker invoker) {
@@ -212,24 +221,25 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       if (!isConditionPassing(null)) return invoker.invoke();
       Object generated = key();
       CacheserviceCache cache = onlyCache();
-      String key = cache.spell(generated);
+      Scope scope = cache.scope();
+      String key = cache.spellForRead(scope, generated);
       Function<Transaction, Load> load =
           isTaken(generated)
               ? transaction -> Load.unshared(cache, key, type)
               : transaction -> Load.of(cache, key, type, this::canPutToCache, transaction);
       Class<?> declared = getMethod().getReturnType();
       if (declared == CompletableFuture.class) {
-        var caller = new Caller(decorators);
+        var caller = new Caller(decorators, scope);
         return load.apply(cache.transaction()).getAsync(caller, () -> {
-          if (!caller.waits()) requireKey(cache, key);
+          if (!caller.waits()) requireKey(cache, scope, key);
           return (CompletableFuture<Object>) proceed(invoker);
         });
       }
       ReactiveAdapter adapter = ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared);
       if (adapter != null) {
-        var caller = new Caller(decorators);
-        return Publishers.load(cache, load, () -> caller.forSubscriber(() -> hasKey(cache, key)), adapter, () -> {
-          requireKey(cache, key);
+        var caller = new Caller(decorators, scope);
+        return Publishers.load(cache, load, caller, () -> hasKey(cache, scope, key), adapter, () -> {
+          requireKey(cache, scope, key);
           return proceed(invoker);
         });
       }
@@ -242,28 +252,42 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     }
 
     /** A key that comes out differently here shows that the method would run for somebody else, such as the default tenant. */
-    private void requireKey(CacheserviceCache cache, String key) {
-      if (hasKey(cache, key)) return;
+    private void requireKey(CacheserviceCache cache, Scope scope, String key) {
+      if (hasKey(cache, scope, key)) return;
       throw new IllegalStateException(
           "the key of " + getMethod() + " has changed between the call and the method's turn to run. If it depends on a"
               + " thread-local variable, register that with Micrometer's ContextRegistry, or pass it as an argument");
     }
 
-    private boolean hasKey(CacheserviceCache cache, String key) {
+    private boolean hasKey(CacheserviceCache cache, Scope scope, String key) {
       try {
         Operation here = again();
-        return here.getCaches().contains(cache) && key.equals(cache.spell(here.generateKey(null)));
+        return here.getCaches().contains(cache) && Objects.equals(key, cache.spellForRead(scope, here.generateKey(null)));
       } catch (RuntimeException lacksAVariable) {
         return false;
       }
     }
 
     void useViews(ResolvableType type, Caller caller) {
-      boolean isCacheable = getOperation() instanceof CacheableOperation;
-      views =
-          getCaches().stream()
-              .<Cache>map(cache -> cache instanceof CacheserviceCache ours ? new OperationCache(ours, type, isCacheable, this::isTaken, caller) : cache)
-              .toList();
+      views = getCaches().stream().map(cache -> viewOf(cache, type, caller)).toList();
+    }
+
+    private Cache viewOf(Cache cache, ResolvableType type, Caller caller) {
+      if (cache instanceof CacheserviceCache ours) {
+        var view = new OperationCache(ours, type, getOperation() instanceof CacheableOperation, this::isTaken, caller);
+        if (caller != null && ours.hasTenants()) caller.carry(view.scope);
+        return view;
+      }
+      CacheClient client = caller == null ? null : clientBehind(cache);
+      if (client == null || client.tenants().isEmpty()) return cache;
+      caller.carry(client.scope());
+      return PinnedCache.of(cache, caller.scope());
+    }
+
+    /** A change that is sure to lack its tenant fails before the method, which would leave an old entry behind. */
+    void requireTenant() {
+      if (getOperation() instanceof CacheableOperation || !getOperation().getCondition().isEmpty()) return;
+      ourViews().forEach(view -> view.cache.requireTenant(view.scope));
     }
 
     @Override
@@ -275,6 +299,10 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       return views.stream().filter(OperationCache.class::isInstance).map(OperationCache.class::cast);
     }
 
+    boolean stores() {
+      return !(getOperation() instanceof CacheEvictOperation) && ourViews().findAny().isPresent();
+    }
+
     /** A put without a reservation becomes an eviction: if its key is only known afterwards, or an event loop would wait. */
     void reserve() {
       CacheOperation operation = getOperation();
@@ -283,7 +311,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       ourViews().forEach(view -> {
         String key;
         try {
-          key = view.cache.spell(Objects.requireNonNull(again().generateKey(null)));
+          key = view.cache.spell(view.scope, Objects.requireNonNull(again().generateKey(null)));
         } catch (RuntimeException needsTheMethod) {
           return;
         }
@@ -298,7 +326,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     final Caller caller;
 
     SpringsCall(Method method) {
-      caller = isAsync(method.getReturnType()) ? new Caller(decorators) : null;
+      caller = isAsync(method.getReturnType()) ? new Caller(decorators, Scope.PLAIN) : null;
     }
 
     Object execute(CacheOperationInvoker invoker, Object target, Method method, Object[] arguments) {
@@ -310,7 +338,9 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
         Object result = LoadingCacheInterceptor.super.execute(guarded, target, method, arguments);
         if (result == null || !isAsync(result.getClass())) return result;
         isOver = false;
-        return result instanceof CompletableFuture ? result : Publishers.inTransactionOfSubscriber(result, views());
+        if (result instanceof CompletableFuture) return result;
+        result = Publishers.inTransactionOfSubscriber(storesResult() ? Publishers.withoutCopies(result) : result, views());
+        return caller == null ? result : Publishers.forTenantOf(caller, result);
       } finally {
         STARTING.set(outer);
         if (isOver) views().forEach(OperationCache::release);
@@ -318,13 +348,25 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     }
 
     private Object run(CacheOperationInvoker invoker) {
+      operations.forEach(Operation::requireTenant);
       for (Operation operation : operations) {
         if (caller != null && !caller.waits()) {
-          operation.ourViews().filter(view -> view.readKey() != null).forEach(view -> operation.requireKey(view.cache, view.readKey()));
+          operation.ourViews().filter(view -> view.readKey() != null).forEach(view -> operation.requireKey(view.cache, view.scope, view.readKey()));
         }
         operation.reserve();
       }
-      return invoker.invoke();
+      if (!storesResult()) return invoker.invoke();
+      Context withoutCopies = NearCache.bypassedIn(Context.current()), previous = withoutCopies.attach();
+      try {
+        return invoker.invoke();
+      } finally {
+        withoutCopies.detach(previous);
+      }
+    }
+
+    /** Such a method is a loader, so an old copy that it reads would become part of a new entry. */
+    private boolean storesResult() {
+      return operations.stream().anyMatch(Operation::stores);
     }
 
     private List<OperationCache> views() {

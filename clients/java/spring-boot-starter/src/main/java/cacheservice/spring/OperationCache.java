@@ -1,6 +1,8 @@
 package cacheservice.spring;
 
 import cacheservice.Reservation;
+import cacheservice.Scope;
+import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
@@ -15,6 +17,8 @@ import org.springframework.core.ResolvableType;
  */
 final class OperationCache implements Cache {
   final CacheserviceCache cache;
+  /** That of the call, whichever thread goes on with it. */
+  final Scope scope;
   private final ResolvableType type;
   private final boolean isCacheable;
   private final Predicate<Object> isTaken;
@@ -23,11 +27,14 @@ final class OperationCache implements Cache {
   private volatile Transaction callersTransaction, subscribersTransaction;
   private volatile Consumer<Transaction> earlyEviction;
   private volatile String readKey, reservedKey;
+  /** Whether the publisher has run without the tenant of its call, so that its result may be another one's. */
+  private volatile boolean hasLostTenant;
   private volatile Reservation reservation = Reservation.LOST;
 
   /** An entry that is not of this type is a miss. {@code caller} is null unless the method returns a future or a publisher. */
   OperationCache(CacheserviceCache cache, ResolvableType type, boolean isCacheable, Predicate<Object> isTaken, Caller caller) {
     this.cache = cache;
+    scope = cache.scope();
     this.type = type;
     this.isCacheable = isCacheable;
     this.isTaken = isTaken;
@@ -60,6 +67,7 @@ final class OperationCache implements Cache {
 
   void subscribedIn(Transaction transaction) {
     subscribersTransaction = transaction;
+    if (!scope.isCurrent()) hasLostTenant = true;
     if (transaction != null && earlyEviction != null) earlyEviction.accept(transaction);
   }
 
@@ -70,7 +78,7 @@ final class OperationCache implements Cache {
   }
 
   private CompletableFuture<ValueWrapper> lookup(Object key) {
-    readKey = cache.spell(key);
+    readKey = cache.spellForRead(scope, key);
     return isTaken.test(key) ? CompletableFuture.completedFuture(null) : cache.lookup(readKey, type, transaction());
   }
 
@@ -88,35 +96,36 @@ final class OperationCache implements Cache {
 
   @Override
   public void put(Object key, Object value) {
-    String spelled = cache.spell(key);
-    Reservation own = isTaken.test(key) ? Reservation.LOST : take(spelled);
+    String spelled = isCacheable ? cache.spellForRead(scope, key) : cache.spell(scope, key);
+    Reservation own = hasLostTenant || isTaken.test(key) ? Reservation.LOST : take(spelled);
     if (isCacheable) cache.fill(spelled, value, own, transaction());
     else cache.replace(spelled, value, cache.loadedOptions, own, transaction());
   }
 
   @Override
   public void evict(Object key) {
-    cache.evict(cache.spell(key), transaction());
+    cache.evict(cache.spell(scope, key), transaction());
   }
 
   @Override
   public void clear() {
-    cache.clear(transaction());
+    cache.clear(cache.prefixes(scope), transaction());
   }
 
   // Spring calls these two before the method, and so before a publisher's transaction is known.
 
   @Override
   public boolean evictIfPresent(Object key) {
-    String spelled = cache.spell(key);
-    earlyEviction = transaction -> transaction.evicted(spelled, cache.prefix());
+    String spelled = cache.spell(scope, key);
+    earlyEviction = transaction -> transaction.evicted(spelled, cache.prefixOf(spelled));
     return cache.evict(spelled, transaction());
   }
 
   @Override
   public boolean invalidate() {
-    earlyEviction = transaction -> transaction.cleared(cache.prefix());
-    return cache.clear(transaction());
+    List<String> prefixes = cache.prefixes(scope);
+    earlyEviction = transaction -> prefixes.forEach(transaction::cleared);
+    return cache.clear(prefixes, transaction());
   }
 
   @Override public String getName() { return cache.getName(); }

@@ -1,10 +1,12 @@
 package cacheservice.spring;
 
+import cacheservice.NearCache;
 import io.grpc.Context;
 import java.util.List;
 import java.util.concurrent.Callable;
+import java.util.function.BooleanSupplier;
 import java.util.function.Function;
-import java.util.function.Supplier;
+import org.reactivestreams.Publisher;
 import org.springframework.core.ReactiveAdapter;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
@@ -16,24 +18,45 @@ final class Publishers {
 
   /** Each subscription reads the cache, and the method runs with its subscriber's context. */
   static Object load(
-      CacheserviceCache cache, Function<Transaction, Load> load, Supplier<Caller> caller, ReactiveAdapter adapter, Callable<Object> method) {
+      CacheserviceCache cache, Function<Transaction, Load> load, Caller caller, BooleanSupplier hasSameKey,
+      ReactiveAdapter adapter, Callable<Object> method) {
     Flux<Object> elements = Mono.fromCallable(method).flatMapMany(adapter::toPublisher);
     boolean many = adapter.isMultiValue();
     Mono<Object> loader = many ? elements.collectList().cast(Object.class) : elements.singleOrEmpty();
     // The client recognises a nested load by gRPC's context, which Reactor would not carry to other threads.
     Mono<Object> value =
         Mono.deferContextual(subscriber -> {
+          caller.requireSameTenant(subscriber);
           Transaction reactive = ReactiveTransactions.current(subscriber, cache.evictions);
           Context enclosing = subscriber.getOrDefault(Publishers.class, Context.current());
+          if (subscriber.hasKey(NearCache.class)) enclosing = NearCache.bypassedIn(enclosing);
           Context previous = enclosing.attach();
           try {
-            return Mono.fromFuture(load.apply(reactive != null ? reactive : cache.transaction()).getAsync(caller.get(), () ->
+            return Mono.fromFuture(load.apply(reactive != null ? reactive : cache.transaction()).getAsync(caller.forSubscriber(hasSameKey), () ->
                 loader.contextWrite(own -> own.putAll(subscriber).put(Publishers.class, Context.current())).toFuture()));
           } finally {
             enclosing.detach(previous);
           }
         });
     return adapter.fromPublisher(many ? value.flatMapIterable(list -> (List<?>) list) : value);
+  }
+
+  /** Begins each subscription for the caller's tenant. */
+  static Object forTenantOf(Caller caller, Object result) {
+    if (!caller.scope().hasTenant()) return result;
+    if (result instanceof Mono<?> mono) return Mono.deferContextual(subscriber -> Mono.fromDirect(checked(caller, subscriber, mono)));
+    return result instanceof Flux<?> flux ? Flux.deferContextual(subscriber -> checked(caller, subscriber, flux)) : result;
+  }
+
+  private static <T> Publisher<T> checked(Caller caller, ContextView context, Publisher<T> publisher) {
+    caller.requireSameTenant(context);
+    return subscriber -> caller.scope().run(() -> publisher.subscribe(subscriber));
+  }
+
+  /** Keeps the cached publishers within this one from using the near cache. */
+  static Object withoutCopies(Object result) {
+    if (result instanceof Mono<?> mono) return mono.contextWrite(own -> own.put(NearCache.class, false));
+    return result instanceof Flux<?> flux ? flux.contextWrite(own -> own.put(NearCache.class, false)) : result;
   }
 
   /** Spring changes the caches when a publisher completes, but does not tell them its subscriber's transaction. */

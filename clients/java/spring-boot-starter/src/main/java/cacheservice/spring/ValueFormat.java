@@ -81,13 +81,27 @@ final class ValueFormat {
 
   /** An entry of another type than the expected one is undecodable, as after a method's return type has changed. */
   ValueCodec<Object> codec(ResolvableType expected) {
-    return ValueCodec.of(
-        value -> {
-          byte[] bytes = encode(value);
-          require(expected, decode(bytes)); // Otherwise every read would find an entry that it has to delete.
-          return bytes;
-        },
-        bytes -> require(expected, decode(bytes)));
+    return new Codec(this, expected);
+  }
+
+  /** The near cache shares an immutable value among the callers whose codecs are equal. */
+  private record Codec(ValueFormat format, ResolvableType expected) implements ValueCodec<Object> {
+    @Override
+    public byte[] encode(Object value) {
+      byte[] bytes = format.encode(value);
+      decode(bytes); // Otherwise every read would find an entry that it has to delete.
+      return bytes;
+    }
+
+    @Override
+    public Object decode(byte[] bytes) {
+      return require(expected, format.decode(bytes));
+    }
+
+    @Override
+    public long sizeIfImmutable(Object value) {
+      return ImmutableValues.sizeOf(value);
+    }
   }
 
   /** Marks the entries of putIfAbsent with a byte after the value, which readers ignore. */

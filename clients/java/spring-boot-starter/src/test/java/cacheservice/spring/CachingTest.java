@@ -211,7 +211,7 @@ class CachingTest {
     assertThat(shop.plain(id, () -> "tea")).isEqualTo("tea");
   }
 
-  private static <T> T onEventLoop(Callable<T> call) {
+  static <T> T onEventLoop(Callable<T> call) {
     var loop = Schedulers.newSingle("loop", true);
     return Mono.fromCallable(call).subscribeOn(loop).doFinally(signal -> loop.dispose()).block();
   }

@@ -11,7 +11,8 @@ final class Node {
       new Node(
           """
           {"lease_seconds": 3600, "stale_if_error_seconds": 3600, "slow_failure_seconds": 600,
-           "namespaces": {"failing": {"slow_failure_seconds": 0.000001, "retry_seconds": 600}}}""");
+           "namespaces": {"failing": {"slow_failure_seconds": 0.000001, "retry_seconds": 600},
+                          "near/products": {"near_cache": true}, "tenants/products": {"near_cache": true}}}""");
 
   final String address;
   private final Process process;

@@ -97,6 +97,11 @@ public class Shop {
     return Mono.just(value);
   }
 
+  @CachePut(cacheNames = "products", key = "#id")
+  public Mono<String> updateMono(Object id, Mono<String> query) {
+    return query;
+  }
+
   @CacheEvict("products")
   public Mono<Void> evictMono(Object id) {
     return Mono.empty();
