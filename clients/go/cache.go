@@ -34,6 +34,9 @@ type Entry[T any] struct {
 func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 	ctx, span := startSpan(ctx, "get")
 	defer span.end(&err)
+	if key, err = c.client.scope(ctx).readKey(key); err != nil {
+		return value, err
+	}
 	if held := c.client.cluster.copyOf(ctx, key, false); held != nil {
 		return c.decodeCopy(held)
 	}
@@ -48,6 +51,13 @@ func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 func (c Cache[T]) Lookup(ctx context.Context, key string) (entry Entry[T], err error) {
 	ctx, span := startSpan(ctx, "lookup")
 	defer span.end(&err)
+	if key, err = c.client.scope(ctx).readKey(key); err != nil {
+		return entry, err
+	}
+	return c.lookup(ctx, key)
+}
+
+func (c Cache[T]) lookup(ctx context.Context, key string) (entry Entry[T], err error) {
 	found, err := c.client.cluster.lookup(ctx, &driver.GetRequest{Key: key, InLoader: isInLoader(ctx)})
 	if err != nil {
 		return entry, err
@@ -67,11 +77,23 @@ func (c Cache[T]) Set(ctx context.Context, key string, value T, options ...Optio
 	if err != nil {
 		return 0, err
 	}
-	data, err := c.encode(value)
+	request, err := c.setRequest(c.client.scope(ctx), key, value, *o)
 	if err != nil {
 		return 0, err
 	}
-	return c.client.cluster.set(ctx, o.request(key, data))
+	return c.client.cluster.set(ctx, request)
+}
+
+func (c Cache[T]) setRequest(scope Scope, key string, value T, o options) (*driver.SetRequest, error) {
+	key, err := o.enter(scope, key)
+	if err != nil {
+		return nil, err
+	}
+	data, err := c.encode(value)
+	if err != nil {
+		return nil, err
+	}
+	return o.request(key, data), nil
 }
 
 // Delete removes the key's entry, and keeps a running load from storing its value. It reports whether there was an
@@ -79,6 +101,9 @@ func (c Cache[T]) Set(ctx context.Context, key string, value T, options ...Optio
 func (c Cache[T]) Delete(ctx context.Context, key string) (deleted bool, err error) {
 	ctx, span := startSpan(ctx, "delete")
 	defer span.end(&err)
+	if key, err = c.client.scope(ctx).Key(key); err != nil {
+		return false, err
+	}
 	return c.client.cluster.delete(ctx, key, nil)
 }
 
@@ -86,6 +111,9 @@ func (c Cache[T]) Delete(ctx context.Context, key string) (deleted bool, err err
 func (c Cache[T]) CompareAndDelete(ctx context.Context, key string, version uint64) (deleted bool, err error) {
 	ctx, span := startSpan(ctx, "delete")
 	defer span.end(&err)
+	if key, err = c.client.scope(ctx).Key(key); err != nil {
+		return false, err
+	}
 	return c.client.cluster.delete(ctx, key, &version)
 }
 
@@ -94,6 +122,9 @@ func (c Cache[T]) Touch(ctx context.Context, key string, ttl time.Duration) (fou
 	ctx, span := startSpan(ctx, "touch")
 	defer span.end(&err)
 	if err := checkDuration("ttl", ttl); err != nil {
+		return false, err
+	}
+	if key, err = c.client.scope(ctx).Key(key); err != nil {
 		return false, err
 	}
 	key = strings.Clone(key)
@@ -108,6 +139,10 @@ func (c Cache[T]) Touch(ctx context.Context, key string, ttl time.Duration) (fou
 func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[string]T, err error) {
 	ctx, span := startSpan(ctx, "get_many")
 	defer span.end(&err)
+	scope := c.client.scope(ctx)
+	if keys, err = scope.keys(keys, true); err != nil {
+		return nil, err
+	}
 	var copies map[string]*near.Copy
 	if mayUseCopies(ctx) {
 		copies = c.client.cluster.near.ReadMany(ctx, keys)
@@ -115,7 +150,7 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 	values = make(map[string]T, len(keys))
 	collect := func(key string, value T, err error) error {
 		if err == nil {
-			values[key] = value
+			values[scope.callerKey(key)] = value
 		} else if err != ErrCacheMiss && err != ErrNotFound {
 			return err
 		}
@@ -133,7 +168,7 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 	if len(calls) == 0 {
 		return values, nil
 	}
-	return values, c.executeMany(ctx, calls, func(read *call) {
+	return values, c.executeMany(ctx, scope, calls, func(read *call) {
 		value, err := c.decodeRow(read)
 		read.err = collect(read.key, value, err)
 	})
@@ -147,26 +182,30 @@ func (c Cache[T]) SetMany(ctx context.Context, values map[string]T, options ...O
 	if err != nil {
 		return err
 	}
-	calls := make([]*call, 0, len(values))
+	scope, calls := c.client.scope(ctx), make([]*call, 0, len(values))
 	for key, value := range values {
-		data, err := c.encode(value)
+		request, err := c.setRequest(scope, key, value, *o)
 		if err != nil {
 			return err
 		}
-		calls = append(calls, setCall(o.request(key, data)))
+		calls = append(calls, setCall(request))
 	}
-	return c.executeMany(ctx, calls, func(write *call) { _, write.err = write.storedVersion() })
+	return c.executeMany(ctx, scope, calls, func(write *call) { _, write.err = write.storedVersion() })
 }
 
 // DeleteMany removes the keys, not atomically, and counts their entries. If some keys fail, it returns [KeyErrors].
 func (c Cache[T]) DeleteMany(ctx context.Context, keys ...string) (deleted int, err error) {
 	ctx, span := startSpan(ctx, "delete_many")
 	defer span.end(&err)
+	scope := c.client.scope(ctx)
+	if keys, err = scope.keys(keys, false); err != nil {
+		return 0, err
+	}
 	calls := make([]*call, len(keys))
 	for i, key := range keys {
 		calls[i] = deleteCall(key, nil)
 	}
-	err = c.executeMany(ctx, calls, func(deletion *call) {
+	err = c.executeMany(ctx, scope, calls, func(deletion *call) {
 		if deletion.result().GetDelete().GetOutcome() == pb.DeleteOutcome_DELETE_OUTCOME_DELETED {
 			deleted++
 		}
@@ -175,7 +214,7 @@ func (c Cache[T]) DeleteMany(ctx context.Context, keys ...string) (deleted int, 
 }
 
 // executeMany passes each call that has a result to collect, which may still set its error.
-func (c Cache[T]) executeMany(ctx context.Context, calls []*call, collect func(*call)) error {
+func (c Cache[T]) executeMany(ctx context.Context, scope Scope, calls []*call, collect func(*call)) error {
 	c.client.cluster.execute(ctx, calls...)
 	failed := KeyErrors{}
 	for _, call := range calls {
@@ -184,7 +223,7 @@ func (c Cache[T]) executeMany(ctx context.Context, calls []*call, collect func(*
 		}
 		if call.err != nil {
 			c.client.cluster.discardOutdated(ctx, call)
-			failed[call.key] = call.err
+			failed[scope.callerKey(call.key)] = call.err
 		}
 	}
 	if len(failed) > 0 {

@@ -31,6 +31,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	driver "cacheservice/driver/v1"
+	"cacheservice/internal/spelling"
 	pb "cacheservice/v1"
 )
 
@@ -53,6 +54,8 @@ type Config struct {
 	CompressAbove int
 	// NearCache configures the copies in this process. By default, the client keeps those that namespaces ask for.
 	NearCache NearCache
+	// Tenants says where the tenant of a call comes from, if the program has tenants.
+	Tenants Tenants
 	// TLS turns TLS on. Set its ServerName if the certificates do not contain the addresses that nodes advertise.
 	TLS *tls.Config
 	// Token returns the bearer token. It is called for each new stream or unary call, so tokens can rotate. It needs TLS.
@@ -68,6 +71,7 @@ type Client struct {
 	Cache[[]byte]
 	cluster       *cluster
 	compressAbove int
+	tenants       Tenants
 	close         func()
 }
 
@@ -82,7 +86,8 @@ func New(config Config) (*Client, error) {
 		return nil, invalid("TLS", "set if there is a Token", "nil")
 	}
 	if err := cmp.Or(
-		checkDuration("Timeout", config.Timeout), checkDuration("LoadTimeout", config.LoadTimeout), config.NearCache.check(),
+		checkDuration("Timeout", config.Timeout), checkDuration("LoadTimeout", config.LoadTimeout),
+		config.NearCache.check(), config.Tenants.check(),
 	); err != nil {
 		return nil, err
 	}
@@ -106,7 +111,8 @@ func New(config Config) (*Client, error) {
 	nodes.refreshFrom(nodes.pick("", nil))
 	go nodes.followTopology()
 	nodes.loads = newLoads(nodes, config)
-	c := &Client{cluster: nodes, compressAbove: config.CompressAbove}
+	c := &Client{cluster: nodes, compressAbove: config.CompressAbove, tenants: config.Tenants}
+	c.tenants.Shared = slices.Clone(c.tenants.Shared)
 	c.Cache = WithCodec(c, plainBytes{})
 	c.close = sync.OnceFunc(func() {
 		nodes.loads.close()
@@ -179,7 +185,15 @@ func (c *Client) Close() error {
 // Conn returns the client's connections for the stubs in cacheservice/v1, such as those of collections and topics.
 // A call goes to its key's primary, or to another node that works. It is a plain gRPC call: it has no default timeout,
 // is not retried, and is not ordered after abandoned writes.
-func (c *Client) Conn() grpc.ClientConnInterface { return c.cluster }
+//
+// Stubs know no [Tenants], so a client with those refuses all but the stubs of topics and of the cluster. Use the others
+// on [Client.WithoutTenants], with keys from a [Scope].
+func (c *Client) Conn() grpc.ClientConnInterface {
+	if c.tenants.areUsed() {
+		return keylessConn{c.cluster}
+	}
+	return c.cluster
+}
 
 // Logger returns Config.Logger or its default, for packages that build on the client.
 func (c *Client) Logger() *slog.Logger { return c.cluster.log }
@@ -190,6 +204,9 @@ func (c *Client) Increment(ctx context.Context, key string, delta int64, ttl tim
 	ctx, span := startSpan(ctx, "incr")
 	defer span.end(&err)
 	if err := checkDuration("ttl", ttl); err != nil {
+		return 0, err
+	}
+	if key, err = c.scope(ctx).Key(key); err != nil {
 		return 0, err
 	}
 	request := &pb.IncrementRequest{Key: strings.Clone(key), Delta: delta, TtlSeconds: seconds(ttl)}
@@ -224,6 +241,9 @@ func (c *Client) RateLimit(ctx context.Context, key string, limit Limit, cost in
 	if err := checkDuration("Period", limit.Period); err != nil {
 		return Decision{}, err
 	}
+	if key, err = c.scope(ctx).Key(key); err != nil {
+		return Decision{}, err
+	}
 	request := &pb.RateLimitRequest{
 		Key: strings.Clone(key), Limit: uint32(limit.Rate), PeriodSeconds: seconds(limit.Period),
 		Burst: ptr(uint32(cmp.Or(limit.Burst, limit.Rate))), Cost: ptr(uint32(cost)),
@@ -239,7 +259,8 @@ func (c *Client) RateLimit(ctx context.Context, key string, limit Limit, cost in
 func (c *Client) InvalidateTag(ctx context.Context, tag string, options ...InvalidateOption) (removed int, err error) {
 	ctx, span := startSpan(ctx, "invalidate_tag")
 	defer span.end(&err)
-	if err := checkText("tag", tag, maxTagBytes); err != nil {
+	tag, err = c.scope(ctx).Tag(tag)
+	if err := cmp.Or(err, checkText("tag", tag, maxTagBytes)); err != nil {
 		return 0, err
 	}
 	tag = strings.Clone(tag)
@@ -258,16 +279,34 @@ func (c *Client) InvalidateTag(ctx context.Context, tag string, options ...Inval
 func (c *Client) InvalidatePrefix(ctx context.Context, prefix string, options ...InvalidateOption) (removed int, err error) {
 	ctx, span := startSpan(ctx, "invalidate_prefix")
 	defer span.end(&err)
-	if err := checkText("prefix", prefix, maxKeyBytes); err != nil {
+	stored, err := c.scope(ctx).pattern(prefix)
+	if err := cmp.Or(err, checkText("prefix", prefix, maxKeyBytes)); err != nil {
 		return 0, err
 	}
-	prefix = strings.Clone(prefix)
-	p, err := pattern{prefix: prefix}.with(options)
+	return c.invalidatePattern(ctx, strings.Clone(stored), options)
+}
+
+// InvalidateTenant removes all entries of one of the [Tenants], in every namespace, whatever the context's tenant is.
+// It needs the right to invalidate all keys, and returns how many the last attempt removed.
+func (c *Client) InvalidateTenant(ctx context.Context, tenant string, options ...InvalidateOption) (removed int, err error) {
+	ctx, span := startSpan(ctx, "invalidate_prefix")
+	defer span.end(&err)
+	stored, err := tenantPattern(tenant)
+	if err != nil {
+		return 0, err
+	}
+	return c.invalidatePattern(ctx, stored, options)
+}
+
+// invalidatePattern removes the keys with a stored prefix, which a filter may follow.
+func (c *Client) invalidatePattern(ctx context.Context, stored string, options []InvalidateOption) (int, error) {
+	prefix, filter, _ := strings.Cut(stored, spelling.Filter)
+	p, err := pattern{prefix: prefix, filter: filter}.with(options)
 	if err != nil {
 		return 0, err
 	}
 	return c.cluster.invalidate(ctx, p, func(ctx context.Context, stub pb.CacheServiceClient) (int, error) {
-		response, err := stub.InvalidatePrefix(ctx, &pb.InvalidatePrefixRequest{Prefix: prefix, OverSeconds: seconds(p.over)})
+		response, err := stub.InvalidatePrefix(ctx, &pb.InvalidatePrefixRequest{Prefix: stored, OverSeconds: seconds(p.over)})
 		return int(response.GetRemoved()), err
 	})
 }

@@ -10,3 +10,7 @@ func (c *Client) SetStored(ctx context.Context, key string, data []byte) (uint64
 	}
 	return c.cluster.set(ctx, o.request(key, data))
 }
+
+func (s Scope) Pattern(prefix string) (string, error) { return s.pattern(prefix) }
+
+var TenantPattern = tenantPattern

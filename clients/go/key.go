@@ -70,7 +70,7 @@ type unshared[T any] struct {
 	err   error
 }
 
-func (*unshared[T]) Error() string { return "the key belongs to another template" }
+func (*unshared[T]) Error() string { return "the key lacks a tenant, or belongs to another template" }
 
 func (u *unshared[T]) GRPCStatus() *status.Status {
 	return status.New(codes.FailedPrecondition, u.Error())
@@ -78,7 +78,7 @@ func (u *unshared[T]) GRPCStatus() *status.Status {
 
 // loadUnshared loads under a key that nobody else has. It begins like the given one, and so needs the same permit.
 func (c Cache[T]) loadUnshared(ctx context.Context, key string, loader Loader[T], o *options) (T, error) {
-	value, err := c.getOrLoad(ctx, key+"#"+rand.Text(), func(ctx context.Context) (none T, _ error) {
+	value, err := c.getOrLoad(ctx, spelling.Bounded(key)+"#"+rand.Text(), func(ctx context.Context) (none T, _ error) {
 		value, err := loader(ctx)
 		if err == nil || errors.Is(err, ErrNotFound) {
 			err = &unshared[T]{value, err}

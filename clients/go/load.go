@@ -89,14 +89,24 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 	ctx, span := startSpan(ctx, "get_or_load")
 	defer span.end(&err)
 	o, err := parseOptions(options)
-	switch err := cmp.Or(err, checkText("key", key, maxKeyBytes)); {
+	if err != nil {
+		return value, err
+	}
+	scope := c.client.scope(ctx)
+	lacksTenant := scope.LacksTenant(key)
+	if lacksTenant {
+		o.tags = nil
+	} else if key, err = o.enter(scope, key); err != nil {
+		return value, err
+	}
+	switch err := checkText("key", key, maxKeyBytes); {
 	case err != nil:
 		return value, err
 	case loader == nil:
 		return value, invalid("loader", "a function", "nil")
 	case len(o.conditions) > 0:
 		return value, invalid("conditions", "0 in GetOrLoad", len(o.conditions))
-	case spelling.IsContested(key):
+	case lacksTenant || spelling.IsContested(key):
 		return c.loadUnshared(ctx, key, loader, o)
 	}
 	if held := c.client.cluster.copyOf(ctx, key, true); held != nil {
@@ -112,6 +122,9 @@ func (c Cache[T]) getOrLoad(ctx context.Context, key string, loader Loader[T], o
 	flights := c.client.cluster.loads
 	if ctx.Value(loading{flights, key}) != nil {
 		return value, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
+	}
+	if current := c.client.tenants.Current; o.inBackground && current != nil {
+		loader, o.inBackground = withTenant(ctx, current, loader)
 	}
 	job := load{loads: flights, key: strings.Clone(key), options: o, loader: c.encoding(loader), values: c}
 	job.inLoader, job.frame = isInLoader(ctx), &frame{key: job.key}
@@ -160,7 +173,7 @@ func (c Cache[T]) encoding(loader Loader[T]) Loader[[]byte] {
 }
 
 func (c Cache[T]) removeUndecodable(ctx context.Context, key string) {
-	if entry, err := c.Lookup(ctx, key); errors.Is(err, ErrUndecodable) {
+	if entry, err := c.lookup(ctx, key); errors.Is(err, ErrUndecodable) {
 		if now := time.Now().Unix() / 60; c.client.cluster.loads.replacedAt.Swap(now) != now { // After a release, all may be.
 			c.client.cluster.log.Warn("cacheservice: replacing an undecodable value", "error", err)
 		}

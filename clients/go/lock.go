@@ -60,6 +60,11 @@ func (c *Client) acquire(caller context.Context, key string, ttl time.Duration, 
 	if ttl < minLockTTL {
 		return nil, invalid("ttl", "at least 100ms", ttl)
 	}
+	if c.tenants.areUsed() {
+		if err := checkUnmarkedKey(key); err != nil {
+			return nil, err
+		}
+	}
 	l := &Lock{cluster: c.cluster, key: strings.Clone(key), ttl: ttl, holder: []byte(rand.Text())}
 	for round, responded := 0, time.Now(); ; round++ {
 		if err = l.write(ctx); err == ErrLockBusy || mayBeHeld(err) {

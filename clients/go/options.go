@@ -51,6 +51,9 @@ func Tags(tags ...string) Option {
 // InBackground lets the loader of a GetOrLoad outlive its call, in a goroutine of its own. No caller then waits for a
 // refresh, and a load goes on if its caller gives up, unless it cannot be stored and no other caller waits for it. The
 // loader must use nothing that belongs to the request, and its context has none of the caller's values but the trace.
+//
+// With [Tenants], it also has the values that Tenants.Current reads, so the loader's queries find the caller's tenant.
+// If one of them contains a pointer, slice, map or interface, a later request may change it, so this option is ignored.
 func InBackground() Option { return func(o *options) { o.inBackground = true } }
 
 // IfAbsent makes Set fail with [ErrConflict] if the key has an entry.
@@ -93,11 +96,6 @@ func parseOptions(list []Option) (*options, error) {
 			return nil, err
 		}
 	}
-	for _, tag := range o.tags {
-		if err := checkText("tag", tag, maxTagBytes); err != nil {
-			return nil, err
-		}
-	}
 	switch {
 	case len(o.tags) > maxTags:
 		return nil, invalid("tags", "at most 16", len(o.tags))
@@ -105,6 +103,15 @@ func parseOptions(list []Option) (*options, error) {
 		return nil, invalid("conditions", "at most 1", len(o.conditions))
 	}
 	return o, nil
+}
+
+// enter returns the stored form of an entry's key, and gives the options that of its tags.
+func (o *options) enter(scope Scope, key string) (stored string, err error) {
+	stored, o.tags, err = scope.Entry(key, o.tags)
+	for i := 0; i < len(o.tags) && err == nil; i++ {
+		err = checkText("tag", o.tags[i], maxTagBytes)
+	}
+	return stored, err
 }
 
 // parseWriteOptions refuses the options that only GetOrLoad has.

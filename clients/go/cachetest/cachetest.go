@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"math"
 	"net"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -27,6 +28,7 @@ import (
 
 	"cacheservice"
 	driver "cacheservice/driver/v1"
+	"cacheservice/internal/spelling"
 	pb "cacheservice/v1"
 )
 
@@ -116,8 +118,29 @@ func (p *public) InvalidatePrefix(_ context.Context, r *pb.InvalidatePrefixReque
 	if p.fake.down.Load() {
 		return nil, errDown
 	}
-	removed := p.fake.store.invalidate(r.OverSeconds, func(key string, _ []string) bool { return strings.HasPrefix(key, r.Prefix) })
-	return &pb.InvalidatePrefixResponse{Removed: removed}, nil
+	covers, err := parsePattern(r.Prefix)
+	if err != nil {
+		return nil, err
+	}
+	return &pb.InvalidatePrefixResponse{Removed: p.fake.store.invalidate(r.OverSeconds, covers)}, nil
+}
+
+var markInFilter = regexp.MustCompile(spelling.Mark + `[^:"]+`)
+
+// parsePattern knows prefixes, and of all filters only that for a tenant's keys.
+func parsePattern(pattern string) (matcher, error) {
+	prefix, filter, hasFilter := strings.Cut(pattern, spelling.Filter)
+	mark := markInFilter.FindString(filter)
+	if hasFilter && pattern != spelling.MarkedPattern(prefix, mark) {
+		return nil, invalid("prefix must be without U+10FF00 and NUL, which begin a filter")
+	}
+	return func(key string, _ []string) bool {
+		if !hasFilter {
+			return strings.HasPrefix(key, prefix)
+		}
+		named := spelling.CallerKey(key)
+		return strings.HasPrefix(named, prefix) && spelling.MarkedKey(named, mark) == key
+	}, nil
 }
 
 func (s *service) Exchange(stream driver.DriverService_ExchangeServer) error {

@@ -33,12 +33,13 @@ type (
 	InvalidationPolicy = pb.InvalidationPolicy
 )
 
-// An Option gives [New] methods or their policies.
+// An Option gives [New] methods, their policies, or the source of tenants.
 type Option func(*settings)
 
 type settings struct {
-	descriptors map[string]protoreflect.MethodDescriptor
-	policies    map[string][]proto.Message
+	descriptors  map[string]protoreflect.MethodDescriptor
+	policies     map[string][]proto.Message
+	tenantHeader *string
 }
 
 // Files names the proto files that define the server's services, such as the generated variable File_shop_proto.
@@ -70,27 +71,33 @@ func Invalidate(method string, policy *InvalidationPolicy) Option {
 type Interceptor struct {
 	methods map[string]server // By path, such as "/shop.Catalog/GetProduct".
 	queue   *queue
+	tenants cacheservice.Tenants
 }
 
 // server answers the calls of one method with a policy.
 type server interface {
 	Input() protoreflect.MessageDescriptor
-	serve(ctx context.Context, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (any, error)
+	serve(ctx context.Context, scope cacheservice.Scope, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (any, error)
 }
 
 // New checks all policies, and fails with the method's name and what to change if one breaks a rule.
 // The metrics go to OpenTelemetry's global MeterProvider.
 func New(client *cacheservice.Client, options ...Option) (*Interceptor, error) {
-	s := &settings{map[string]protoreflect.MethodDescriptor{}, map[string][]proto.Message{}}
+	s := &settings{descriptors: map[string]protoreflect.MethodDescriptor{}, policies: map[string][]proto.Message{}}
 	for _, apply := range options {
 		apply(s)
+	}
+	tenants, err := s.tenants(client)
+	if err != nil {
+		return nil, fmt.Errorf("grpccache: %w", err)
 	}
 	methods, err := s.methods()
 	if err != nil {
 		return nil, fmt.Errorf("grpccache: %w", err)
 	}
+	client = client.WithoutTenants() // The queue outlives calls, so it needs stored names.
 	metrics := newMetrics()
-	i := &Interceptor{map[string]server{}, newQueue(client, metrics)}
+	i := &Interceptor{map[string]server{}, newQueue(client, metrics), tenants}
 	for _, m := range methods {
 		rpc := fmt.Sprintf("%s/%s", m.Parent().FullName(), m.Name())
 		if m.key != nil {
@@ -121,7 +128,7 @@ func (i *Interceptor) Unary(ctx context.Context, request any, info *grpc.UnarySe
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "grpccache: %v", err)
 	}
-	return m.serve(ctx, request, fields, handler)
+	return m.serve(ctx, i.tenants.Scope(ctx), request, fields, handler)
 }
 
 // Close makes a last attempt at the invalidations that the cache has missed, and fails if any are left. Call it after

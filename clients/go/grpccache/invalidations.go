@@ -36,6 +36,15 @@ type name struct {
 	isTag bool
 }
 
+func (n name) stored(scope cacheservice.Scope) (_ name, err error) {
+	if n.isTag {
+		n.text, err = scope.Tag(n.text)
+	} else {
+		n.text, err = scope.Key(n.text)
+	}
+	return n, err
+}
+
 // invalidations removes what the calls of an invalidating method may have changed.
 type invalidations struct {
 	*method
@@ -43,8 +52,13 @@ type invalidations struct {
 	count func(context.Context, outcome)
 }
 
-func (i *invalidations) serve(ctx context.Context, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (response any, err error) {
+func (i *invalidations) serve(ctx context.Context, scope cacheservice.Scope, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (response any, err error) {
 	names := i.removedBy(fields) // The handler may change its request.
+	for at, n := range names {
+		if names[at], err = n.stored(scope); err != nil {
+			return nil, status.Errorf(codes.FailedPrecondition, "the call's cached responses cannot be invalidated: %v", err)
+		}
+	}
 	defer func() {
 		result, isLost := i.after(ctx, names, status.Code(err))
 		if i.count(ctx, result); isLost && err == nil {

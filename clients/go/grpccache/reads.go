@@ -53,9 +53,9 @@ type reads struct {
 	warnedAt  atomic.Int64 // In minutes of Unix time.
 }
 
-func (r *reads) serve(ctx context.Context, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (any, error) {
+func (r *reads) serve(ctx context.Context, scope cacheservice.Scope, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (any, error) {
 	record := &provenance.Record{Context: ctx}
-	end, outcome := r.answer(record, request, fields, handler)
+	end, outcome := r.answer(record, scope, request, fields, handler)
 	if _, isStatus := status.FromError(end.err); !isStatus && errors.Is(end.err, cacheservice.ErrLoadFailed) {
 		end, outcome = refusal(end.err), refused // The load may also be one within the handler.
 	}
@@ -70,12 +70,17 @@ func (r *reads) serve(ctx context.Context, request any, fields protoreflect.Mess
 }
 
 // answer returns what a call ends with, and where that is from.
-func (r *reads) answer(ctx *provenance.Record, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (*reply, outcome) {
+func (r *reads) answer(ctx *provenance.Record, scope cacheservice.Scope, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (*reply, outcome) {
 	key, ok := r.keyOf(ctx, fields)
-	if !ok {
+	if !ok || scope.LacksTenant(key) {
 		return new(reply).run(ctx, request, handler), bypass
 	}
-	options, tags := r.times, tagsOf(r.tags, fields)
+	key, tags, err := scope.Entry(key, tagsOf(r.tags, fields))
+	if err != nil {
+		r.warn(ctx, err)
+		return new(reply).run(ctx, request, handler), bypass
+	}
+	options := r.times
 	if len(tags) > 0 {
 		options = append(slices.Clip(options), cacheservice.Tags(tags...))
 	}
@@ -111,10 +116,15 @@ func (r *reads) answer(ctx *provenance.Record, request any, fields protoreflect.
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 		return &reply{err: status.Error(status.FromContextError(err).Code(), "the response was not loaded in time")}, refused
 	}
+	r.warn(ctx, err)
+	return new(reply).run(ctx, request, handler), bypass
+}
+
+// warn logs why calls bypass the cache, at most once a minute.
+func (r *reads) warn(ctx context.Context, err error) {
 	if now := time.Now().Unix() / 60; r.warnedAt.Swap(now) != now {
 		r.queue.client.Logger().WarnContext(ctx, "cacheservice: calls bypass the cache", "method", r.FullName(), "error", err)
 	}
-	return new(reply).run(ctx, request, handler), bypass
 }
 
 // loadError returns a handler's error as a loader would. Only the status that its caller sees can be an absence.

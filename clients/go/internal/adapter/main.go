@@ -36,7 +36,7 @@ type request struct {
 	Value                                  json.RawMessage
 	Values                                 map[string]json.RawMessage
 	Error                                  *string
-	To, Nested, Read                       string
+	To, Nested, Read, Tenant, Name         string
 	Wait, Background, Message, Unencodable bool
 	Deaf, Hold                             bool
 
@@ -60,6 +60,14 @@ type request struct {
 	Over          int     `json:"over_ms"`
 
 	NearCache json.RawMessage `json:"near_cache"`
+	Tenants   *struct{ Shared []string }
+}
+
+type tenantKey struct{}
+
+func tenantOf(ctx context.Context) string {
+	tenant, _ := ctx.Value(tenantKey{}).(string)
+	return tenant
 }
 
 // loaderError wraps a real error of the kind that the runner has asked for.
@@ -99,7 +107,12 @@ func errorOf(kind string) error {
 	case "timeout":
 		return context.DeadlineExceeded
 	case "connection":
-		_, err := net.Dial("tcp", "127.0.0.1:1")
+		closed, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			log.Fatal(err)
+		}
+		closed.Close()
+		_, err = net.Dial("tcp", closed.Addr().String())
 		return err
 	case "sql":
 		return sqlError(detail)
@@ -134,7 +147,7 @@ func main() {
 		} else if err != nil {
 			log.Fatal(err)
 		}
-		ctx, cancel := context.WithCancel(context.Background())
+		ctx, cancel := context.WithCancel(context.WithValue(context.Background(), tenantKey{}, r.Tenant))
 		a.cancels.Store(r.ID, cancel)
 		go func() {
 			defer a.cancels.Delete(r.ID)
@@ -191,6 +204,8 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 		return client.InvalidateTag(ctx, r.Tag, cacheservice.Over(ms(r.Over)))
 	case "invalidate_prefix":
 		return client.InvalidatePrefix(ctx, r.Prefix, cacheservice.Over(ms(r.Over)))
+	case "invalidate_tenant":
+		return client.InvalidateTenant(ctx, r.Name)
 	case "rate_limit":
 		decision, err := client.RateLimit(ctx, r.Key, cacheservice.Limit{Rate: r.Limit, Period: ms(r.Period)}, 1)
 		return map[string]any{"allowed": decision.Allowed, "remaining": decision.Remaining}, err
@@ -276,6 +291,9 @@ func (a *adapter) open(r request) error {
 			return err
 		}
 		config.NearCache = cacheservice.NearCache{Prefixes: asked.Prefixes, AllKeys: len(asked.Prefixes) == 0, MaxBytes: asked.MaxBytes}
+	}
+	if r.Tenants != nil {
+		config.Tenants = cacheservice.Tenants{Current: tenantOf, Shared: r.Tenants.Shared}
 	}
 	if r.CAFile != "" {
 		authority, err := os.ReadFile(r.CAFile)

@@ -6,12 +6,12 @@ import (
 	"context"
 	"log/slog"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	driver "cacheservice/driver/v1"
+	"cacheservice/internal/spelling"
 	pb "cacheservice/v1"
 )
 
@@ -94,7 +94,7 @@ func Contains(set *pb.KeySet, key string) bool {
 func (c *Cache) Covers(key string) bool { return Contains(c.exact.Load(), key) || c.isNamed(key) }
 
 func (c *Cache) isNamed(key string) bool {
-	return slices.ContainsFunc(c.config.Prefixes, func(prefix string) bool { return strings.HasPrefix(key, prefix) })
+	return slices.ContainsFunc(c.config.Prefixes, func(prefix string) bool { return spelling.HasPrefix(key, prefix) })
 }
 
 // Read returns the copy that serves a read of a covered key, or nil if the read must take the ordinary way.

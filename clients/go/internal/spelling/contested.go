@@ -28,10 +28,12 @@ func Contest(key string) {
 }
 
 // IsContested reports whether the key is contested, or is such a key with a separator and more text before or after it.
+// It may be a tenant's stored key.
 func IsContested(key string) bool {
-	if !contested.hasAny.Load() {
-		return false
-	}
+	return contested.hasAny.Load() && (isContested(key) || IsMarked(key) && isContested(CallerKey(key)))
+}
+
+func isContested(key string) bool {
 	contested.RLock()
 	defer contested.RUnlock()
 	has := func(part string) bool { return contested.newer[part] || contested.older[part] }

@@ -85,8 +85,10 @@ func (t Template) Tag(texts []string) string {
 	for i, text := range texts {
 		tag += text + t.Literals[i+1]
 	}
-	return shortened(strings.ReplaceAll(tag, "\x00", "%00"), 128, 59)
+	return boundedTag(strings.ReplaceAll(tag, "\x00", "%00"))
 }
+
+func boundedTag(tag string) string { return shortened(tag, 128, 59) }
 
 // Bounded returns the key, or its beginning and a hash if it is too long.
 func Bounded(key string) string { return shortened(key, 1_020, 959) }
