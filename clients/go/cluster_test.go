@@ -76,12 +76,17 @@ func TestClusterThatReplacesTheOldOneAtASeedIsFollowed(t *testing.T) {
 	})
 }
 
+// offline keeps a client from connecting to anything.
+var offline = []grpc.DialOption{
+	grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return nil, net.ErrClosed }),
+}
+
 func TestAddressesThatCannotWorkAreRefused(t *testing.T) {
 	for _, address := range []string{"", "localhost", "a:7700,b:7700", "http://localhost:7700", " a:7700"} {
-		fixture{T: t}.is(errorOf(New(Config{Addresses: []string{address}})), ErrInvalidArgument)
+		fixture{T: t}.is(errorOf(New(Config{Addresses: []string{address}, DialOptions: offline})), ErrInvalidArgument)
 	}
 	for _, address := range []string{"127.0.0.1:1", "[::1]:1", "dns:///127.0.0.1:1", "unix:/missing"} {
-		must(New(Config{Addresses: []string{address}})).Close()
+		must(New(Config{Addresses: []string{address}, DialOptions: offline})).Close()
 	}
 }
 

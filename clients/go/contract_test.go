@@ -136,7 +136,7 @@ func TestInvalidArguments(t *testing.T) {
 			errorOf(f.cache.Touch(f.ctx, f.key, 3600)),
 			errorOf(f.client.Increment(f.ctx, f.key, 1, 3600)),
 			errorOf(f.client.RateLimit(f.ctx, f.key, Limit{Rate: 1, Period: 60}, 1)),
-			errorOf(New(Config{Addresses: []string{"a:1"}, Timeout: 5})),
+			errorOf(New(Config{Addresses: []string{seed}, DialOptions: offline, Timeout: 5})),
 			errorOf(f.cache.Set(f.ctx, f.key, "", Tags("\xff"))),
 			errorOf(f.cache.Set(f.ctx, f.key, "", IfVersion(0))),
 			errorOf(f.cache.Set(f.ctx, f.key, "", IfAbsent(), IfPresent())),

@@ -112,7 +112,7 @@ func TestAnInvalidNearCacheIsRefused(t *testing.T) {
 	for _, option := range []NearCache{
 		{MaxBytes: -1}, {Prefixes: []string{""}}, {Prefixes: strings.Fields(strings.Repeat("a ", 101))}, {Disabled: true, AllKeys: true},
 	} {
-		fixture{T: t}.is(errorOf(New(Config{Addresses: []string{"localhost:7700"}, NearCache: option})), ErrInvalidArgument)
+		fixture{T: t}.is(errorOf(New(Config{Addresses: []string{seed}, DialOptions: offline, NearCache: option})), ErrInvalidArgument)
 	}
 }
 

@@ -73,7 +73,9 @@ func staleKey(t *testing.T, cache pb.CacheServiceClient) string {
 
 func TestOnlyAnOutageGetsTheOldValue(t *testing.T) {
 	cache := newStub(t)
-	_, refused := net.Dial("tcp", "127.0.0.1:1")
+	closed := must(net.Listen("tcp", "127.0.0.1:0"))
+	closed.Close()
+	_, refused := net.Dial("tcp", closed.Addr().String())
 	busy := must(status.New(codes.Aborted, "").WithDetails(&errdetails.ErrorInfo{Domain: "cacheservice"})).Err()
 	for failure, isOutage := range map[error]bool{
 		refused: true, busy: true, context.DeadlineExceeded: true, sqlState("57014"): true,
