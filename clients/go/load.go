@@ -499,7 +499,8 @@ func (l load) stopWaiting(ctx context.Context) outcome {
 // refresh returns a new value if this caller has the lease and can load one. Otherwise it returns the cached one,
 // unless that must not replace the loader's error.
 func (l load) refresh(ctx context.Context, cached reading) outcome {
-	if cached.lease != nil {
+	old := outcomeOf(cached.outcome, cached.data)
+	if cached.lease != nil && !l.isUndecodable(old) {
 		provenance.Of(ctx, l.key).Refreshes = true
 	}
 	switch lease := cached.lease; {
@@ -511,11 +512,11 @@ func (l load) refresh(ctx context.Context, cached reading) outcome {
 		if ctx.Err() == context.Canceled {
 			return outcome{err: ctx.Err()}
 		}
-		if result.hasReturned() || !result.mayGetOld(cached.outcome) || l.isUndecodable(outcomeOf(cached.outcome, cached.data)) {
+		if result.hasReturned() || !result.mayGetOld(cached.outcome) || l.isUndecodable(old) {
 			return result
 		}
 	}
-	return outcomeOf(cached.outcome, cached.data)
+	return old
 }
 
 // isUndecodable reports whether an old value is of no use in place of a loader's error.
