@@ -38,12 +38,13 @@ return 1
 _GCRA_SHA = sha1(GCRA.encode()).hexdigest()
 
 WITHOUT_ROW = {
-    "calls no node": "close typed with_codec node_addresses hash list sorted_set unsorted_set lock.check",
+    "calls no node": "close node_addresses hash list sorted_set unsorted_set lock.check",
+    "returns a view of the client": "typed with_codec with_tenants",
     "reads a whole prefix": "sql table",
     "works on all keys of all nodes": "flush_all invalidate_prefix invalidate_tag scan scan_page",
     "has a benchmark of its own": "export export_page",
     "works on a topic": "publish subscribe",
-    "only runs other methods": "call acall",
+    "only runs other methods": "call acall invalidate_tenant",
     "is part of the row `lock`": "lock.acquire lock.release",
 }
 """The public methods that are no operation on a key, by the reason."""

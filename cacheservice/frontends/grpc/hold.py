@@ -51,7 +51,7 @@ class HoldStream:
         if (readable := self._gateway.readable(self._caller)) != self._readable:
             self._readable = readable
             self._holder.recall_all()
-        reads = [self._read(each) for each in request.reads] if readable else []
+        reads = [self._read(each) for each in request.reads]
         grant, copies = self._gateway.hold(self._caller, self._holder, reads)
         response = pb.HoldResponse(
             request_id=request.request_id, lease_ms=grant.lease_ms, exact_lease_ms=grant.exact_lease_ms

@@ -1,10 +1,11 @@
-"""Reads entries for near caches, and counts the reads that these have served."""
+"""Reads entries for near caches."""
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
 from cacheservice.errors import WrongKind
+from cacheservice.node.namespaces import NamespacePolicy
 from cacheservice.node.operations import CollectionRead, Get, GetOutcome, GetResult, ReadCollection
 from cacheservice.node.shard import reading
 from cacheservice.node.shard.shard import Shard, outcome_of
@@ -26,7 +27,7 @@ class Copy(NamedTuple):
     is_exact: bool
 
 
-def read_copy(shard: Shard, read: Get | ReadCollection, is_exact: bool, now: int) -> Copy | None:
+def read_copy(shard: Shard, read: Get | ReadCollection, policy: NamespacePolicy, now: int) -> Copy | None:
     """Executes a read whose result may be kept. Returns None, and counts no read, for any other."""
     packed = shard.store.peek(read.key, now)
     outcome = outcome_of(packed, now)
@@ -34,17 +35,17 @@ def read_copy(shard: Shard, read: Get | ReadCollection, is_exact: bool, now: int
         return None
     keep_ms = 0 if packed is None or outcome is GetOutcome.MISS else ttl_of(packed, now)
     if isinstance(read, ReadCollection):
-        return _copy_of_collection(shard, read, keep_ms, is_exact, now)
+        return _copy_of_collection(shard, read, keep_ms, policy.near_cache, now)
     if (read.lease and outcome is GetOutcome.MISS) or (packed is not None and is_collection(packed)):
         return None
     if packed is not None and keep_ms:
-        early_ms = int(REFRESH_LOADS * load_ms_of(packed) * shard.namespaces.of(read.key).early_refresh)
+        early_ms = int(REFRESH_LOADS * load_ms_of(packed) * policy.early_refresh)
         keep_ms -= min(early_ms, (now - created_at(packed) + keep_ms) // REFRESH_PARTS)
         if keep_ms <= 0:
             return None
     result = reading.get(shard, Get(read.key))
     result.held_bytes = 0  # It could disclose other callers' values.
-    return Copy(result, keep_ms, is_exact) if result.outcome is outcome else None
+    return Copy(result, keep_ms, policy.near_cache) if result.outcome is outcome else None
 
 
 def _copy_of_collection(
@@ -58,14 +59,3 @@ def _copy_of_collection(
     except WrongKind:
         return None
     return Copy(result, result.copy_ttl_ms or keep_ms, is_exact)
-
-
-def count_local_reads(shard: Shard, key: str, reads: int, is_missing: bool, now: int) -> None:
-    """Counts reads that a copy has served: in the statistics, and as one use of the entry for eviction."""
-    stats = shard.part(key).stats
-    hits, misses = stats.hits, stats.misses
-    packed = None if is_missing else shard.store.get(key, now)
-    stats.hits, stats.misses = hits, misses
-    shard.recent_traffic.record_local(
-        key, reads, is_missing, 0 if packed is None else load_ms_of(packed), now
-    )

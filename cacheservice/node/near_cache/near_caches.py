@@ -14,7 +14,9 @@ from cacheservice.key_filters import prefix_of
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.timeouts import INFINITE_MS, READ_LEASE_MS, STALL_MS
-from cacheservice.node.near_cache.copies import Copy, count_local_reads, read_copy
+from cacheservice.node.memory.budgets import Budgets
+from cacheservice.node.namespaces import Namespaces
+from cacheservice.node.near_cache.copies import Copy, read_copy
 from cacheservice.node.near_cache.exact_keys import ExactKeys
 from cacheservice.node.near_cache.holder import EXACT_LEASE_MS, LEASE_MS, Holder, RecallMessage
 from cacheservice.node.near_cache.recalls import Recall, Wait
@@ -24,6 +26,7 @@ from cacheservice.node.operations import Get, ReadCollection
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone, covered_policies, plain_kind
 from cacheservice.util.eager_future import EagerFuture
+from cacheservice.util.scheduler import Scheduler
 
 _log = logging.getLogger(__name__)
 
@@ -43,10 +46,18 @@ class NearCaches(RecallBarrier):
     """The holders of a node. The caller checks their rights."""
 
     def __init__(
-        self, node_id: str, shard: Shard, clock: Clock, ownership: Ownership, agreement: Agreement
+        self,
+        node_id: str,
+        shard: Shard,
+        namespaces: Namespaces,
+        clock: Clock,
+        budgets: Budgets,
+        scheduler: Scheduler,
+        ownership: Ownership,
+        agreement: Agreement,
     ) -> None:
         super().__init__()
-        names = shard.namespaces.near_cache_names()
+        names = namespaces.near_cache_names()
         self.is_on = len(names) > 0
         self.holders: dict[Holder, None] = {}
         """Those that are connected."""
@@ -57,12 +68,12 @@ class NearCaches(RecallBarrier):
         self.local_hits = self.local_misses = 0
         """Number of reads that copies have served."""
         self._shard = shard
-        self._namespaces = shard.namespaces
+        self._namespaces = namespaces
         self._clock = clock
         self._ownership = ownership
-        self._budget = shard.budgets.add_held("near caches", MAX_HOLDER_BYTES)
+        self._budget = budgets.add_held("near caches", MAX_HOLDER_BYTES)
         self._exact = ExactKeys(node_id, names, ownership, agreement)
-        self.table = CopyTable(shard, clock, self._exact.covers)
+        self.table = CopyTable(shard, clock, budgets, scheduler, self._exact.covers)
         self._is_primary: KeyTest = no_key
         self._former_terms: list[tuple[int, KeyTest]] = []
         """The terms whose leases may still last: until when, and which keys this node had in each."""
@@ -108,7 +119,7 @@ class NearCaches(RecallBarrier):
         has_lease = grant.exact_lease_ms and self._exact.covers(key) if policy.near_cache else grant.lease_ms
         if policy.is_strict or not (has_lease and self._ownership.may_serve([key])):
             return None
-        copy = read_copy(self._shard, read, policy.near_cache, self._clock.now_ms())
+        copy = read_copy(self._shard, read, policy, self._clock.now_ms())
         if copy is not None:
             holder.has_inexact |= not copy.is_exact
             self.table.add(key, holder, copy.is_exact)
@@ -122,7 +133,7 @@ class NearCaches(RecallBarrier):
         shard, now = self._shard, self._clock.now_ms()
         may_verify = shard.verifier.is_on
         for key, reads, is_missing in uses:
-            count_local_reads(shard, key, reads, is_missing, now)
+            shard.count_local_reads(key, reads, is_missing, now)
             self.local_misses += reads if is_missing else 0
             self.local_hits += 0 if is_missing else reads
             if may_verify and not is_missing and shard.verifier.wants_next_hit(key, reads):

@@ -7,11 +7,12 @@ from collections.abc import Callable
 from typing import Final
 
 from cacheservice.clock import Clock
-from cacheservice.node.memory.budgets import BudgetedTable, text_bytes
+from cacheservice.node.memory.budgets import BudgetedTable, Budgets, text_bytes
 from cacheservice.node.near_cache.holder import Holder
 from cacheservice.node.near_cache.recalls import OpenRecalls
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import RangeTombstone
+from cacheservice.util.scheduler import Scheduler
 
 MAX_TABLE_BYTES: Final = 64 << 20
 """Beyond it, the copies that were granted longest ago are recalled."""
@@ -26,7 +27,7 @@ MAX_REVIEWED_TERMS: Final = 4
 KeyTest = Callable[[str], bool]
 
 
-class _Row:
+class _HeldKey:
     def __init__(self, holders: list[Holder], has_entry: bool, is_exact: bool) -> None:
         self.holders = holders
         self.has_entry = has_entry
@@ -36,16 +37,19 @@ class _Row:
 class CopyTable:
     """The held keys of a node. While it is empty, it costs the shard nothing."""
 
-    def __init__(self, shard: Shard, clock: Clock, may_be_exact: KeyTest) -> None:
+    def __init__(
+        self, shard: Shard, clock: Clock, budgets: Budgets, scheduler: Scheduler, may_be_exact: KeyTest
+    ) -> None:
         self.recalls = OpenRecalls()
         self.is_reviewed = asyncio.Event()
         """Clear while the table may have copies that are outdated, and not recalled yet."""
         self.is_reviewed.set()
         self._shard = shard
         self._clock = clock
+        self._scheduler = scheduler
         self._may_be_exact = may_be_exact
-        self._table: BudgetedTable[str, _Row] = BudgetedTable(
-            shard.budgets, "holders of keys", MAX_TABLE_BYTES, self.recall, is_held=True
+        self._table: BudgetedTable[str, _HeldKey] = BudgetedTable(
+            budgets, "holders of keys", MAX_TABLE_BYTES, self.recall, is_held=True
         )
         self._references = self._abandoned = 0
         """How often the rows name a holder, and about how often one that has left."""
@@ -62,7 +66,7 @@ class CopyTable:
 
     def add(self, key: str, holder: Holder, is_exact: bool) -> None:
         """Notes a copy of the key's present state. It may recall others, for lack of room."""
-        row = self._table.rows.get(key) or _Row([], False, is_exact)
+        row = self._table.rows.get(key) or _HeldKey([], False, is_exact)
         row.has_entry = row.has_entry or self._shard.holds(key)
         if holder not in row.holders:
             row.holders.append(holder)
@@ -85,7 +89,7 @@ class CopyTable:
             row.holders.remove(holder)
             self._recall(key, row, [holder])
 
-    def _recall(self, key: str, row: _Row, holders: list[Holder]) -> None:
+    def _recall(self, key: str, row: _HeldKey, holders: list[Holder]) -> None:
         if row.is_exact:
             self.recalls.add(key, holders, self._clock.now_ms())
         if holders and not self._due:
@@ -152,14 +156,14 @@ class CopyTable:
         self._unreviewed, self._abandoned = list(self._table.rows), 0
         if not self._is_stepping:
             self._is_stepping = True
-            self._shard.scheduler.call_soon("near caches", self._step)
+            self._scheduler.call_soon("near caches", self._step)
 
     def _step(self) -> None:
         now = self._clock.now_ms()
         for _ in range(min(ROWS_PER_STEP, len(self._unreviewed))):
             self._review_row(self._unreviewed.pop(), now)
         if self._unreviewed:
-            self._shard.scheduler.call_soon("near caches", self._step)
+            self._scheduler.call_soon("near caches", self._step)
             return
         self._is_stepping, self._primary_tests = False, []
         self._listen(len(self._table.rows) > 0)

@@ -8,6 +8,7 @@ from functools import partial
 from cacheservice.errors import RETRY_KEY, CacheServiceError, NotReady, OutcomeUnknown
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred
+from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.observer import RecallBarrier
 from cacheservice.node.operations import Operation, Result, Revoke, Transaction, is_postponed, is_write
 from cacheservice.node.shard import writing
@@ -20,6 +21,7 @@ _TOO_EARLY = "the write was applied, but a near cache may still serve the old va
 def after_recalls(
     barrier: RecallBarrier,
     shard: Shard,
+    namespaces: Namespaces,
     budget: RequestBudget,
     operations: Sequence[Operation],
     results: MaybeDeferred[list[Result]],
@@ -33,7 +35,7 @@ def after_recalls(
         return results
     done: EagerFuture[bool] = EagerFuture()
     wait.when_done(partial(_after_commit, results, done))
-    return Deferred(done, (partial(_results, shard, operations, results),))
+    return Deferred(done, (partial(_results, shard, namespaces, operations, results),))
 
 
 def _written_keys(operation: Operation) -> list[str]:
@@ -52,11 +54,15 @@ def _after_commit(
 
 
 def _results(
-    shard: Shard, operations: Sequence[Operation], committed: MaybeDeferred[list[Result]], has_passed: bool
+    shard: Shard,
+    namespaces: Namespaces,
+    operations: Sequence[Operation],
+    committed: MaybeDeferred[list[Result]],
+    has_passed: bool,
 ) -> list[Result]:
     results = committed.result() if isinstance(committed, Deferred) else committed
     for row, operation in enumerate(() if has_passed else operations):
-        is_exact = any(shard.namespaces.of(key).near_cache for key in _written_keys(operation))
+        is_exact = any(namespaces.of(key).near_cache for key in _written_keys(operation))
         if is_exact and not isinstance(results[row], CacheServiceError):
             results[row] = _too_early(shard, operation)
     return results

@@ -165,6 +165,7 @@ class Primary:
         self._forked = replicator.forked
         self.observer = CommitObserver()
         self.barrier = RecallBarrier()
+        self._namespaces = namespaces
         self.reroute: Reroute | None = None
         """Routes operations again after another node has taken over their keys. `Coordinator` sets it."""
         self.window: Window = replicator.window
@@ -321,7 +322,7 @@ class Primary:
     ) -> MaybeDeferred[list[Result]]:
         if not self.barrier.is_on:
             return results
-        return after_recalls(self.barrier, self._shard, budget, operations, results)
+        return after_recalls(self.barrier, self._shard, self._namespaces, budget, operations, results)
 
     def _apply_next(
         self, applied: _Applied, position: int, room: _ResponseRoom, refusal: CacheServiceError | None

@@ -243,7 +243,7 @@ def _http_address(settings: Settings) -> str:
 async def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb.NamespaceUsage]:
     """Joins the sizes of namespaces with their read counters. A namespace may have only one of the two."""
     await node.scheduler.pause("statistics")
-    gained = gains(node.shard)
+    gained = gains(node.shard, node.namespaces)
     await node.scheduler.pause("statistics")
     rows, traffic = [], node.shard.traffic()
     for name in dict.fromkeys((*usage, *(name for name, counters in traffic.items() if any(counters.reads)))):

@@ -77,13 +77,14 @@ async def test_every_call_is_a_span(application: Application, cache: Client) -> 
     ]
     await cache.write_through("a", b"1", write)
     assert application.names()[-2:] == ["delete", "write_through"]
+    await cache.invalidate_tenant("acme")
+    assert application.names()[-1] == "invalidate_prefix"
     await cache.publish("topic", b"1")
     await cache.rate_limit("rate", 1, 1)
     await cache.flush_all()
     methods = {name for name, _ in getmembers(Client, iscoroutinefunction) if not name.startswith("_")}
-    assert methods - {*application.names()} == {"close", "export_page", "scan_page", "sql", "warm"}, (
-        "a new method needs a span"
-    )
+    without = {"close", "export_page", "invalidate_tenant", "scan_page", "sql", "warm"}
+    assert methods - {*application.names()} == without, "a new method needs a span"
     sizes = {span.name: attributes(span).get("cacheservice.keys") for span in application.spans()}
     assert {name: size for name, size in sizes.items() if size is not None} == {
         "get_many": 2,

@@ -29,6 +29,7 @@ EXTENDED = {
 CLOSED = ("AdminService/", "PeerService/", "RegionService/")
 """Services that no application may call."""
 EXCHANGE = "DriverService/Exchange"
+HOLD = "DriverService/Hold"
 
 KEY = "a:secret"
 K = {"key": KEY}
@@ -89,6 +90,9 @@ CALLS = [
     Probe("CacheService/ReleaseLease", LEASE, BOTH),
     Probe("DriverService/RenewLeases", {"leases": [LEASE]}, BOTH),
     Probe("DriverService/Revoke", {**K, "request_id": 7}, WRITE),
+    Probe(HOLD, {"request_id": 1}, NONE),
+    Probe(HOLD, {"request_id": 1, "reads": [{"get": K}]}, READ),
+    Probe(HOLD, {"request_id": 1, "reads": [{"collection": {"hash_get": K}}]}, READ),
     Probe("CacheService/Watch", {}, READ),
     Probe("CacheService/InvalidateTag", {"tag": "a:tag"}, WRITE),
     Probe("CacheService/InvalidatePrefix", {"prefix": KEY}, WRITE),

@@ -25,6 +25,7 @@ TOP_LEVEL: dict[str, Any] = {
     "early_refresh": 2,
     "verify": 0.5,
     "redis_nx_is_fill": True,
+    "near_cache": True,
     "max_concurrent_loads": 7,
 }
 

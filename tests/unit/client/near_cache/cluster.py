@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager
 from itertools import count
 from typing import Any, Literal
 
-from cacheservice.client import Client, NearCache
+from cacheservice.client import Client, NearCache, SyncClient
 from cacheservice.server.app import NodeServer
 from cacheservice.testing import LocalCluster
 from cacheservice.v1.admin_pb2 import StatsRequest
@@ -61,6 +61,16 @@ def copies_of(cache: Client) -> Any:
 def tracked_store(cache: Client) -> Any:
     assert cache._tracked is not None
     return cache._tracked.store
+
+
+@contextmanager
+def only_in_this_thread(cache: SyncClient) -> Iterator[None]:
+    """Makes each call fail that would go to the client's background thread."""
+    cache._run = None
+    try:
+        yield
+    finally:
+        del cache._run
 
 
 async def until(condition: Callable[[], bool]) -> None:

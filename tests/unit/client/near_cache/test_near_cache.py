@@ -28,6 +28,7 @@ from tests.unit.client.near_cache.cluster import (
     Routing,
     copies_of,
     hears,
+    only_in_this_thread,
     tracked_store,
     until,
 )
@@ -428,15 +429,13 @@ async def test_a_namespace_turns_the_near_cache_on_and_other_calls_stay_in_their
     def use(cache: SyncClient) -> None:
         cache.set_many({"exact:1": b"1", "plain:1": b"1"})
         wait_until(lambda: cache.get("exact:1") and cache.near_cache_stats.hits, "a copy serves a read")
-        cache._run = None
         for value in (b"2", b"3"):
-            cache.set("exact:1", value)
-            assert (cache.get("exact:1"), cache.get("plain:1")) == (value, b"1")
-            assert cache.get_or_load("plain:1", bytes) == b"1"
-            assert cache.delete("exact:2") is False
-            del cache._run
+            with only_in_this_thread(cache):
+                cache.set("exact:1", value)
+                assert (cache.get("exact:1"), cache.get("plain:1")) == (value, b"1")
+                assert cache.get_or_load("plain:1", bytes) == b"1"
+                assert cache.delete("exact:2") is False
             wait_until(lambda: cache.get("exact:1") and peek_copy(cache, "exact:1"), "there is a copy")
-            cache._run = None
 
     async with LocalCluster(namespaces={"exact": {"near_cache": True}}) as nodes:
         cache = SyncClient(nodes.addresses, timeout=20)

@@ -18,7 +18,7 @@ from cacheservice.util.certificates import Certificates, Tls
 from tests.certificates import NAME
 from tests.grpcio import open_channel
 from tests.unit.server.auth.access import Start, authority, identity, rules, start
-from tests.unit.server.probes import EXTENDED
+from tests.unit.server.probes import EXTENDED, HOLD
 from tests.unit.server.serving import address_of
 
 __all__ = ["authority", "identity", "rules", "start"]
@@ -47,6 +47,8 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/BatchDelete", {"keys": ["cart:1"]}, SHOP),
     ("DriverService/Exchange", {"get": {"keys": ["product:1"]}}, KNOWN),
     ("DriverService/Exchange", {"delete": {"keys": ["product:1"]}}, OPERATORS),
+    (HOLD, {"request_id": 1, "reads": [{"get": {"key": "product:1"}}]}, KNOWN),
+    (HOLD, {"request_id": 1, "reads": [{"get": {"key": "user:1"}}]}, OPERATORS),
     ("CacheService/GetOrLease", {"key": "cart:loaded", "lease_seconds": 0.1}, SHOP),
     ("CacheService/GetOrLease", {"key": "product:loaded", "lease_seconds": 0.1}, OPERATORS),
     ("CacheService/ReleaseLease", LEASE, SHOP),
@@ -115,7 +117,13 @@ IF_ALLOWED = {
     "AdminService/Snapshot": StatusCode.FAILED_PRECONDITION,
 }
 """The status where it is not OK: the request has no sender, and the node no disk or regions."""
-BY_KEY = ("CacheService/Batch", "DriverService/Batch", "DriverService/Exchange", "DriverService/RenewLeases")
+BY_KEY = (
+    "CacheService/Batch",
+    "DriverService/Batch",
+    "DriverService/Exchange",
+    "DriverService/RenewLeases",
+    HOLD,
+)
 """These succeed, with a result for each key."""
 
 
@@ -155,6 +163,6 @@ async def test_each_caller_may_do_what_the_file_says(
                 assert status == StatusCode.UNAUTHENTICATED, rpc
             elif name in REGIONS or not rpc.startswith(BY_KEY):
                 assert status == StatusCode.PERMISSION_DENIED, rpc
-            elif rpc != "DriverService/RenewLeases":  # That one says only that the lease was not renewed.
+            elif rpc not in ("DriverService/RenewLeases", HOLD):  # These only grant no lease, or no copy.
                 assert b"PERMISSION_DENIED" in answer, rpc
             assert bool(server._access.refused) == (name not in allowed), rpc

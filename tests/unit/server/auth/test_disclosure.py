@@ -93,7 +93,7 @@ def secrets(word: str, number: int) -> list[ops.Operation]:
 WORLDS = (secrets("yes", 1), secrets("not", 2))
 AFTERWARDS = Probe("CacheService/Set", {**K, "if_absent": True}, WRITE)
 """Tells whether the key has an entry, and its version: an operation could leak through either."""
-TIMES = ("age_seconds", "age_ms", "moment_ms", "complete_ms", "clock_ms")
+TIMES = ("age_seconds", "age_ms", "moment_ms", "complete_ms", "clock_ms", "lease_ms", "keep_ms")
 
 
 class Callers:
