@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import secrets
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -75,7 +76,7 @@ def test_the_samples_are_short_and_come_from_tested_files(page: str) -> None:
 @pytest.mark.parametrize("module", [".", "internal/metricstest"], ids=["oldest packages", "new packages"])
 def test_the_sample_service_caches_its_queries(cluster: ProcessCluster, tmp_path: Path, module: str) -> None:
     go("build", "-C", module, "-o", str(tmp_path), "cacheservice/example")
-    port, log = free_port(), tmp_path / "log"
+    port, log, user = free_port(), tmp_path / "log", secrets.token_hex(4)
 
     def listens() -> bool:
         with suppress(OSError), create_connection(("127.0.0.1", port)):
@@ -85,8 +86,8 @@ def test_the_sample_service_caches_its_queries(cluster: ProcessCluster, tmp_path
     def is_served_without_a_query() -> bool:
         queries = log.read_text().count("querying user")
         with closing(HTTPConnection("127.0.0.1", port, timeout=DEADLINE_SECONDS)) as connection:
-            connection.request("GET", "/users/7")
-            assert json.load(connection.getresponse()) == {"id": "7", "name": "Ada"}
+            connection.request("GET", f"/users/{user}")
+            assert json.load(connection.getresponse()) == {"id": user, "name": "Ada"}
         return log.read_text().count("querying user") == queries
 
     variables = {"CACHE": cluster.addresses[0], "LISTEN": f"127.0.0.1:{port}"}
