@@ -118,7 +118,7 @@ func New(client *cacheservice.Client, options ...Option) (*Interceptor, error) {
 //
 // The metadata that the handler of a cached method sets is held back until it has returned. gRPC therefore refuses
 // [grpc.SetSendCompressor] and [grpc.ClientSupportedCompressors] there. Call these in an earlier interceptor, which
-// also runs on a hit.
+// also runs on a hit. The handler's metadata is not cached, so a hit lacks it.
 func (i *Interceptor) Unary(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	m := i.methods[info.FullMethod]
 	if m == nil {
