@@ -20,7 +20,7 @@ from clients.conformance.stored import HOUR_MS, until_stored
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
 TENANTS = {"shared": ["plan:"]}
-WITH_TENANTS = ("python", "go", "java")
+WITH_TENANTS = ("python", "go", "java", "typescript")
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ from tests.documents import ROOT, blocks_of
 from tests.e2e.ts_package import PACKAGE, build, run
 
 TOOLS = PACKAGE / "node_modules/.bin"
+TSC_OPTIONS = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022", "--types", "node")
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -26,12 +27,16 @@ def _built() -> None:
 
 
 def test_the_package_passes_its_own_tests_and_the_suite_of_keyv(shared_cluster: ProcessCluster) -> None:
-    with LocalCluster(1, policy="noeviction") as sessions:
+    with (
+        LocalCluster(1, policy="noeviction") as sessions,
+        LocalCluster(1, verify=1, verify_grace_seconds=0.1, verify_loads_per_second=1_000) as verifying,
+    ):
         run(
             "npm",
             "test",
             CACHESERVICE_TARGET=shared_cluster.addresses[0],
             CACHESERVICE_NOEVICTION_TARGET=sessions.addresses[0],
+            CACHESERVICE_VERIFYING_TARGET=verifying.addresses[0],
         )
 
 
@@ -106,17 +111,64 @@ def test_the_package_can_be_required_bundled_and_tested_with_jest(
         assert run("node", *command, folder=project, CACHE=cache) == "{ works: [ true ] }\n"
 
 
+NEST = """
+import { AsyncLocalStorage } from "node:async_hooks";
+import { CACHE_MANAGER, CacheModule } from "@nestjs/cache-manager";
+import { Module } from "@nestjs/common";
+import { NestFactory } from "@nestjs/core";
+import { KeyvStore } from "cacheservice/keyv";
+import { protect } from "cacheservice/nestjs";
+
+const [current, namespace] = [new AsyncLocalStorage<string>(), `${Math.random()}`];
+const options = () => {
+  const given = { timeoutMs: 30_000, tenants: { current }, allowTenants: true };
+  return { stores: [new KeyvStore(process.env.CACHE!, given)], namespace, ttl: 3_600_000 };
+};
+@Module({ imports: [protect(CacheModule.register(options()))] })
+class First {}
+@Module({ imports: [protect(CacheModule.registerAsync({ isGlobal: true, useFactory: options }))] })
+class Second {}
+
+const start = (root: typeof First) => NestFactory.createApplicationContext(root, { logger: ["error"] });
+const apps = await Promise.all([First, Second].map(start));
+const caches = apps.map((app) => app.get(CACHE_MANAGER));
+let queries = 0;
+const query = () => (queries++, current.getStore());
+const each = (call: (cache: any) => unknown) =>
+  Promise.all(caches.flatMap((cache) => ["a", "b"].map((tenant) => current.run(tenant, call, cache))));
+
+console.log(`${await each((cache) => cache.wrap("row", query))}`, queries);
+console.log(`${await each((cache) => cache.get("row"))}`);
+await current.run("a", () => caches[0].wrap("slow", () => caches[1].del("slow")));
+console.log(`${await each((cache) => cache.get("slow"))}`);
+await Promise.all(apps.map((app) => app.close()));
+"""
+
+
+@pytest.mark.parametrize(
+    ("nest", "module", "manager", "keyv"),
+    [("12", "12", "7", "6"), pytest.param("10", "3.0.0", "6", "5", marks=pytest.mark.soak)],
+)
+def test_nestjs_shares_a_query_within_a_tenant_and_stores_no_old_row(
+    shared_cluster: ProcessCluster, tmp_path: Path, nest: str, module: str, manager: str, keyv: str
+) -> None:
+    framework = f"@nestjs/common@{nest}", f"@nestjs/core@{nest}", f"@nestjs/cache-manager@{module}"
+    install(tmp_path, "module", *framework, f"cache-manager@{manager}", f"keyv@{keyv}", "@types/node@20")
+    (tmp_path / "main.ts").write_text(NEST)
+    run(TOOLS / "tsc", *TSC_OPTIONS, "--experimentalDecorators", "main.ts", folder=tmp_path)
+    printed = run("node", "main.js", folder=tmp_path, CACHE=shared_cluster.addresses[0])
+    assert printed.splitlines() == ["a,b,a,b 2", "a,b,a,b", ",,,"]
+
+
 def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
     install(tmp_path, "module", "keyv@5", "@types/node@20")
     service, guide = map(_samples, (PACKAGE / "README.md", ROOT / "docs/guides/typescript.md"))
     assert len(service.splitlines()) <= 20
     port = free_port()
     for name, code in (("service.ts", service.replace("8080", str(port))), ("guide.ts", guide)):
-        patient = f'"{shared_cluster.addresses[0]}", {{ timeoutMs: 30_000,'
-        with_options = code.replace('"127.0.0.1:7700")', '"127.0.0.1:7700", {})')
-        (tmp_path / name).write_text(with_options.replace('"127.0.0.1:7700", {', patient))
-    options = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022", "--types", "node")
-    run(TOOLS / "tsc", *options, "service.ts", "guide.ts", folder=tmp_path)
+        patient = f'"{shared_cluster.addresses[0]}", {{ timeoutMs: 30_000 }}'
+        (tmp_path / name).write_text(code.replace('"127.0.0.1:7700"', patient))
+    run(TOOLS / "tsc", *TSC_OPTIONS, "service.ts", "guide.ts", folder=tmp_path)
 
     printed = [line.rpartition("// ")[2] for line in guide.splitlines() if "console.log(" in line]
     assert run("node", "guide.js", folder=tmp_path).splitlines() == printed
@@ -133,4 +185,4 @@ def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp
 
 
 def _samples(page: Path) -> str:
-    return "".join(block.code for block in blocks_of(page) if block.language == "ts")
+    return "".join(block.code for block in blocks_of(page) if block.language == "ts" and not block.not_run)

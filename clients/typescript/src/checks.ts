@@ -4,7 +4,7 @@ import { InvalidArgumentError } from "./errors.js";
 import { isPlain } from "./json.js";
 
 export const MAX_KEY_BYTES = 3072;
-const MAX_TAG_BYTES = 128;
+export const MAX_TAG_BYTES = 128;
 const MAX_TAGS = 16;
 const TEN_YEARS_MS = 315_360_000_000;
 
@@ -44,12 +44,17 @@ export function text(field: string, value: string, maxBytes = MAX_KEY_BYTES): st
   throw invalid(field, `a string of 1 to ${maxBytes} bytes of UTF-8`, value);
 }
 
+/** Returns the longest start of the text that has at most so many bytes of UTF-8. */
+export function cut(value: string, maxBytes: number): string {
+  return value.slice(0, new TextEncoder().encodeInto(value, new Uint8Array(maxBytes)).read);
+}
+
 export function tag(value: string): string {
   return text("tag", value, MAX_TAG_BYTES);
 }
 
-export function tags(values: readonly string[] = []): string[] {
-  if (Array.isArray(values) && values.length <= MAX_TAGS) return values.map(tag);
+export function tags(values: readonly string[] = [], each = tag): string[] {
+  if (Array.isArray(values) && values.length <= MAX_TAGS) return values.map(each);
   throw invalid("tags", `an array of at most ${MAX_TAGS} strings`, values);
 }
 

@@ -7,7 +7,8 @@ import type { Service } from "./cluster.js";
 import { FailedPreconditionError, UnavailableError, type CacheError } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
-import { isInLoader, Loads, type Loader } from "./loads.js";
+import { ClusterServiceClient, type DescribeResponse } from "./generated/cacheservice/v1/cluster.js";
+import { isInLoader, Loads, uncached, type Loader } from "./loads.js";
 import { Claim, type Lock } from "./lock.js";
 import type { NearCacheStats } from "./near-cache/metrics.js";
 import { FIELDS } from "./options.js";
@@ -22,10 +23,12 @@ import type {
   NearCacheOptions,
   RateLimitOptions,
   SetOptions,
+  Tenant,
   WriteOptions,
 } from "./options.js";
 import { OVERDUE_MS } from "./origin.js";
 import { Router, type RouterSettings } from "./router.js";
+import { callerKey, namesOf, requireFilters, TenantNames, throwawayKey, type Names, type Pattern } from "./tenants.js";
 import { traced } from "./tracing.js";
 import { json, Values, type Codec, type ValueSettings } from "./values.js";
 
@@ -61,6 +64,9 @@ interface Core {
   tracer: Tracer;
   settings: ValueSettings;
   closed: AbortSignal;
+  /** Returns the names of the current tenant. Everything behind a method's first lines sees only stored names. */
+  names(): Names;
+  hasTenants: boolean;
 }
 
 /**
@@ -85,6 +91,11 @@ export class Cache<T = unknown> {
     return new Cache(this.core, codec);
   }
 
+  /** @internal Like `typed`, but the view takes keys as they are stored, whoever the current tenant is. */
+  withStoredKeys<V>(codec: Codec<V>): Cache<V> {
+    return new Cache({ ...this.core, names: namesOf(undefined), hasTenants: false }, codec);
+  }
+
   /** Returns the value, even a stale one; undefined without one. Rejects with an UndecodableValueError. */
   get<V extends T = T>(key: string, options: CallOptions = {}, ...surplus: []): Promise<V | undefined> {
     return this.#call(
@@ -92,7 +103,7 @@ export class Cache<T = unknown> {
       FIELDS.call,
       options,
       surplus,
-      (scope) => this.#get(check.text("key", key), scope) as Promise<V | undefined>,
+      (scope) => this.#get(this.core.names(), check.text("key", key), scope) as Promise<V | undefined>,
     );
   }
 
@@ -106,7 +117,9 @@ export class Cache<T = unknown> {
     ...surplus: []
   ): Promise<Entry<V> | null | undefined> {
     return this.#call("get_entry", FIELDS.call, options, surplus, async (scope) => {
-      const request = driver.GetRequest.create({ key, inLoader: isInLoader() });
+      const names = this.core.names();
+      if (!names.has(check.text("key", key))) return undefined;
+      const request = driver.GetRequest.create({ key: names.key(key), inLoader: isInLoader() });
       const found = await this.#execute("get", request, Effect.None, scope);
       if (!hasValue(found.outcome)) return found.outcome === pb.GetOutcome.ABSENT ? null : undefined;
       const value = this.#values.decode(found.value) as V;
@@ -141,16 +154,18 @@ export class Cache<T = unknown> {
   ): Promise<V | undefined> {
     return this.#call("get_or_load", FIELDS.load, options, surplus, (scope) => {
       if (typeof loader !== "function") throw check.invalid("loader", "a function", typeof loader);
+      const names = this.core.names();
+      const isCached = names.has(check.text("key", key));
       return this.core.loads.get<T>({
-        key: check.text("key", key),
-        loader,
+        key: isCached ? names.key(key) : throwawayKey(key),
+        loader: isCached ? loader : uncached(loader),
         values: this.#values,
         scope,
         entry: {
           ttlSeconds: check.ttlMs(options.ttlMs) / 1000,
           staleSeconds: check.seconds("staleMs", options.staleMs),
           staleIfErrorSeconds: check.seconds("staleIfErrorMs", options.staleIfErrorMs),
-          tags: check.tags(options.tags),
+          tags: isCached ? names.tags(options.tags, key) : [],
         },
         absentTtlSeconds: check.seconds("absentTtlMs", options.absentTtlMs),
         loadTimeoutMs: check.duration("loadTimeoutMs", options.loadTimeoutMs ?? 5 * MINUTE_MS, 1, DAY_MS),
@@ -165,15 +180,17 @@ export class Cache<T = unknown> {
 
   /** Stores the value. Returns its version, which is never 0, or undefined if the condition does not hold. */
   set(key: string, value: T, options: SetOptions = {}, ...surplus: []): Promise<bigint | undefined> {
-    return this.#call("set", FIELDS.set, options, surplus, (scope) =>
-      this.#set(check.text("key", key), this.#values.encode(value), options, scope),
-    );
+    return this.#call("set", FIELDS.set, options, surplus, (scope) => {
+      const names = this.core.names();
+      const [stored, tags] = [names.key(key), options.tags && names.tags(options.tags, key)];
+      return this.#set(stored, this.#values.encode(value), tags, options, scope);
+    });
   }
 
   /** Deletes the entry, and keeps a load in progress from being cached. Returns whether an entry was deleted. */
   delete(key: string, options: DeleteOptions = {}, ...surplus: []): Promise<boolean> {
     return this.#call("delete", FIELDS.delete, options, surplus, (scope) =>
-      this.#delete(key, check.version(options.ifVersion), scope),
+      this.#delete(this.core.names().key(key), check.version(options.ifVersion), scope),
     );
   }
 
@@ -187,7 +204,7 @@ export class Cache<T = unknown> {
   touch(key: string, ttlMs: number | null, options: CallOptions = {}, ...surplus: []): Promise<boolean> {
     return this.#call("touch", FIELDS.call, options, surplus, async (scope) => {
       const request = pb.TouchRequest.create({
-        key,
+        key: this.core.names().key(key),
         ttlSeconds: check.ttlMs(ttlMs === undefined ? NaN : ttlMs) / 1000,
       });
       return (await this.#execute("touch", request, Effect.Idempotent, scope)).outcome === pb.TouchOutcome.TOUCHED;
@@ -208,7 +225,7 @@ export class Cache<T = unknown> {
   ): Promise<number | bigint> {
     return this.#call("incr", FIELDS.increment, options, surplus, async (scope) => {
       const request = pb.IncrementRequest.create({
-        key,
+        key: this.core.names().key(key),
         delta: check.int64("delta", delta),
         initial: check.int64("initial", options.initial ?? 0),
         ttlSeconds: check.ttlMs(options.ttlMs) / 1000,
@@ -224,8 +241,8 @@ export class Cache<T = unknown> {
   /** Returns the keys that have a value. Not atomic. */
   getMany<V extends T = T>(keys: Iterable<string>, options: CallOptions = {}, ...surplus: []): Promise<Map<string, V>> {
     return this.#call("get_many", FIELDS.call, options, surplus, async (scope) => {
-      const distinct = check.keys(keys);
-      const values = await Promise.all(distinct.map((key) => this.#get(key, scope)));
+      const [names, distinct] = [this.core.names(), check.keys(keys)];
+      const values = await Promise.all(distinct.map((key) => this.#get(names, key, scope)));
       return new Map(
         distinct.map((key, row) => [key, values[row] as V] as const).filter(([, value]) => value !== undefined),
       );
@@ -235,15 +252,22 @@ export class Cache<T = unknown> {
   /** Stores pairs of key and value, such as a Map. Not atomic: after an error, some may be stored. */
   setMany(entries: Iterable<readonly [string, T]>, options: WriteOptions = {}, ...surplus: []): Promise<void> {
     return this.#call("set_many", FIELDS.write, options, surplus, async (scope) => {
-      const encoded = Array.from(check.entries(entries), ([key, value]) => [key, this.#values.encode(value)] as const);
-      await allEnded(encoded.map(([key, value]) => this.#set(key, value, options, scope)));
+      const names = this.core.names();
+      const checked = Array.from(check.entries(entries), ([key, value]) => ({
+        key: names.key(key),
+        data: this.#values.encode(value),
+        tags: options.tags && names.tags(options.tags, key),
+      }));
+      await allEnded(checked.map(({ key, data, tags }) => this.#set(key, data, tags, options, scope)));
     });
   }
 
   /** Deletes the entries, and returns how many there were. Not atomic. */
   deleteMany(keys: Iterable<string>, options: CallOptions = {}, ...surplus: []): Promise<number> {
     return this.#call("delete_many", FIELDS.call, options, surplus, async (scope) => {
-      const deleted = await allEnded(check.keys(keys).map((key) => this.#delete(key, undefined, scope)));
+      const names = this.core.names();
+      const stored = check.keys(keys).map((key) => names.key(key));
+      const deleted = await allEnded(stored.map((key) => this.#delete(key, undefined, scope)));
       return deleted.filter(Boolean).length;
     });
   }
@@ -251,8 +275,7 @@ export class Cache<T = unknown> {
   /** Removes all entries with the tag from all nodes, and returns their number. */
   invalidateTag(tag: string, options: InvalidateOptions = {}, ...surplus: []): Promise<number> {
     return this.#call("invalidate_tag", FIELDS.invalidate, options, surplus, (scope) => {
-      check.tag(tag);
-      const request = { tag, tags: [], overSeconds: check.overSeconds(options.overMs) };
+      const request = { tag: this.core.names().tag(tag), tags: [], overSeconds: check.overSeconds(options.overMs) };
       return this.#invalidate("", request, scope, (stub, ...rest) =>
         this.core.router.cluster.stub(pb.CacheServiceClient, stub).invalidateTag(request, ...rest),
       );
@@ -261,20 +284,23 @@ export class Cache<T = unknown> {
 
   /** Removes all entries whose keys start with the non-empty prefix from all nodes, and returns their number. */
   invalidatePrefix(prefix: string, options: InvalidateOptions = {}, ...surplus: []): Promise<number> {
-    return this.#call("invalidate_prefix", FIELDS.invalidate, options, surplus, (scope) => {
-      check.text("prefix", prefix);
-      const request = { prefix, overSeconds: check.overSeconds(options.overMs) };
-      return this.#invalidate(prefix, request, scope, (stub, ...rest) =>
-        this.core.router.cluster.stub(pb.CacheServiceClient, stub).invalidatePrefix(request, ...rest),
-      );
-    });
+    return this.#call("invalidate_prefix", FIELDS.invalidate, options, surplus, (scope) =>
+      this.#invalidatePattern(this.core.names().pattern(prefix), options, scope),
+    );
+  }
+
+  /** Removes a tenant's entries in every namespace, and returns their number. Needs the right to invalidate all keys. */
+  invalidateTenant(tenant: Tenant, options: InvalidateOptions = {}, ...surplus: []): Promise<number> {
+    return this.#call("invalidate_tenant", FIELDS.invalidate, options, surplus, (scope) =>
+      this.#invalidatePattern(new TenantNames(tenant).inNamespaces(""), options, scope),
+    );
   }
 
   /** Takes tokens from the key's bucket if it has enough. The bucket starts full, and refills evenly. */
   rateLimit(key: string, options: RateLimitOptions, ...surplus: []): Promise<RateLimitResult> {
     return this.#call("rate_limit", FIELDS.rateLimit, options, surplus, async (scope) => {
       const request = pb.RateLimitRequest.create({
-        key,
+        key: this.core.names().key(key),
         limit: check.uint32("limit", options.limit),
         periodSeconds: check.duration("periodMs", options.periodMs, 1) / 1000,
         burst: check.uint32("burst", options.burst ?? options.limit),
@@ -315,7 +341,9 @@ export class Cache<T = unknown> {
     }
   }
 
-  #get(key: string, scope: Scope): Promise<T | undefined> {
+  #get(names: Names, named: string, scope: Scope): Promise<T | undefined> {
+    if (!names.has(named)) return Promise.resolve(undefined);
+    const key = names.key(named);
     const inLoader = isInLoader();
     const found = inLoader ? undefined : this.core.router.nearCache.read(key, false, scope.signal);
     if (!found) return this.#getFromNode(key, inLoader, scope);
@@ -335,7 +363,13 @@ export class Cache<T = unknown> {
       .then(this.#values.decode);
   }
 
-  #set(key: string, value: Buffer, options: SetOptions, scope: Scope): Promise<bigint | undefined> {
+  #set(
+    key: string,
+    value: Buffer,
+    tags: string[] | undefined,
+    options: SetOptions,
+    scope: Scope,
+  ): Promise<bigint | undefined> {
     const ttlMs = check.ttlMs(options.ttlMs);
     const staleMs = check.duration("staleMs", options.staleMs);
     const ifVersion = check.version(options.ifVersion);
@@ -350,7 +384,7 @@ export class Cache<T = unknown> {
     } catch (error) {
       return conditions ? Promise.reject(error) : this.#discard(key, error, scope);
     }
-    if (!conditions && !options.tags) {
+    if (!conditions && !tags) {
       const plain = { kind: "set", value, ttlMs, staleMs } as const;
       return this.#replace(key, value, this.core.router.submit(key, plain, Effect.Idempotent, scope), scope);
     }
@@ -359,7 +393,7 @@ export class Cache<T = unknown> {
       value,
       ttlSeconds: ttlMs / 1000,
       staleSeconds: staleMs / 1000,
-      tags: check.tags(options.tags),
+      tags,
       ifAbsent: ifAbsent || undefined,
       ifPresent: ifPresent || undefined,
       ifVersion,
@@ -400,6 +434,21 @@ export class Cache<T = unknown> {
     return result[kind]!;
   }
 
+  async #invalidatePattern({ prefix, filter }: Pattern, options: InvalidateOptions, scope: Scope): Promise<number> {
+    const { router } = this.core;
+    const request = { prefix: prefix + filter, overSeconds: check.overSeconds(options.overMs) };
+    if (filter) {
+      router.onWrite?.(prefix, Effect.Invalidation); // Also if no node responds.
+      const described = await router.unary<DescribeResponse>(prefix, Effect.None, scope, (stub, ...rest) =>
+        router.cluster.stub(ClusterServiceClient, stub).describe({}, ...rest),
+      );
+      requireFilters(described.topology);
+    }
+    return this.#invalidate(prefix, request, scope, (stub, ...rest) =>
+      router.cluster.stub(pb.CacheServiceClient, stub).invalidatePrefix(request, ...rest),
+    );
+  }
+
   async #invalidate(prefix: string, sent: object, scope: Scope, invoke: Invoke<{ removed: bigint }>): Promise<number> {
     const request = { kind: "unary", invoke, name: JSON.stringify(sent) } as const;
     const response = await this.core.router.submit<{ removed: bigint }>(prefix, request, Effect.Invalidation, scope);
@@ -409,8 +458,8 @@ export class Cache<T = unknown> {
   #lock(key: string, options: LockOptions, surplus: [], wait: boolean): Promise<Lock | undefined> {
     return this.#call("lock", FIELDS.lock, options, surplus, (scope) => {
       const ttlMs = check.duration("ttlMs", options.ttlMs ?? 30_000, 100, DAY_MS);
-      const { router, closed, settings } = this.core;
-      return new Claim(router, closed, settings.onError, check.text("key", key), ttlMs).acquire(wait, scope);
+      const { router, closed, settings, names } = this.core;
+      return new Claim(router, closed, settings.onError, names().sharedKey(key), ttlMs).acquire(wait, scope);
     });
   }
 }
@@ -428,11 +477,12 @@ export class Client extends Cache implements AsyncDisposable {
   constructor(targets: string | readonly string[], options: ClientOptions = {}, ...surplus: []) {
     check.options(options, FIELDS.client, surplus);
     const settings = settingsOf(targets, options);
+    const [names, hasTenants] = [namesOf(options.tenants), options.tenants !== undefined];
     const closed = new AbortController();
     const tracer = (options.tracerProvider ?? trace).getTracer("cacheservice");
     const router = new Router(settings);
     const loads = new Loads(router, closed.signal, settings.onError, options.isOutage);
-    super({ router, loads, tracer, settings, closed: closed.signal }, json());
+    super({ router, loads, tracer, settings, closed: closed.signal, names, hasTenants }, json());
     this.#closed = closed;
   }
 
@@ -440,13 +490,22 @@ export class Client extends Cache implements AsyncDisposable {
     return this.core.router.nearCache.stats();
   }
 
+  /** Returns the key as it is stored for the current tenant, for the requests of a `stub`. */
+  storedKey(key: string): string {
+    return this.core.names().key(key);
+  }
+
   /**
    * Returns a generated client, such as CollectionServiceClient, on the connection to the key's primary or another
    * healthy node. Its calls do not fail over, so get a new one for each use. Do not close it.
+   * It knows no tenants, so with those, `key` and the keys of its requests must come from `storedKey`.
    */
   async stub<S>(service: Service<S>, key = "", options: CallOptions = {}, ...surplus: []): Promise<S> {
     check.options(options, FIELDS.call, surplus);
-    const [{ router }, signal] = [this.core, check.signal(options.signal)];
+    const [{ router, hasTenants }, signal] = [this.core, check.signal(options.signal)];
+    if (hasTenants && key && callerKey(key) === key && this.storedKey(key) !== key) {
+      throw check.invalid("key", "the result of storedKey, also in the stub's requests", key);
+    }
     return router
       .unary<driver.DriverServiceClient>(String(key), Effect.None, { signal }, (stub, _, __, done) => done(null, stub))
       .then((stub) => router.cluster.stub(service, stub));

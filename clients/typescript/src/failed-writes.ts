@@ -1,6 +1,7 @@
+import { randomUUID } from "node:crypto";
 import { setTimeout } from "node:timers/promises";
 import { onAbort } from "./abort.js";
-import type { Client } from "./client.js";
+import type { Cache } from "./client.js";
 import { CacheError, InvalidArgumentError, PermissionDeniedError, UnavailableError } from "./errors.js";
 
 /** Memory for the keys of deletions, and as much for those of other writes: about 20,000 short ones each. */
@@ -10,8 +11,8 @@ const RETRY_MS = 500;
 
 interface Failure {
   removal?: Promise<void>;
-  /** Counts the failures, because a removal makes up only for those before it. */
-  count: number;
+  /** Changes with each failure, because a removal makes up only for those before it. */
+  id: string;
   /** The write whose memory it takes. */
   readonly account: Write;
   hasDeletion: boolean;
@@ -19,8 +20,14 @@ interface Failure {
 
 export type Write = "set" | "delete";
 
-/** Stands for all keys of a scope. No key is empty. */
-export const ALL = "";
+/** After a prefix, stands for all keys with it. No key has a lone surrogate. */
+export const ALL = "\ud800";
+
+/** A stored key, and the prefix whose invalidation would clear it. */
+export interface Name {
+  key: string;
+  start: string;
+}
 
 /**
  * Removes the entries that are outdated because a write has failed, for a framework that hides such errors.
@@ -34,28 +41,34 @@ export class FailedWrites {
   #isRetrying = false;
   #hasReported = false;
 
-  /** `scope` returns the prefix of all keys. */
+  /** `client` takes stored keys, and `scope` returns the prefix of all of them. */
   constructor(
-    private readonly client: Client,
+    private readonly client: Cache<string>,
     private readonly scope: () => string,
   ) {}
 
-  /** Whether the entry counts as a miss. Ask before the read, which a removal could overtake. */
-  covers(key: string): boolean {
-    return this.#pending.has(key) || this.#pending.has(ALL);
+  /**
+   * If the entry counts as a miss, returns an id that changes with each further failure.
+   * Ask before the read, which a removal could overtake.
+   */
+  covering({ key, start }: Name): string {
+    if (!this.#pending.size) return "";
+    return (this.#pending.get(key)?.id ?? "") + (this.#pending.get(start + ALL)?.id ?? "");
   }
 
   /** Runs an unconditional write. It first removes what covers the keys, so that no removal follows it. */
-  async write<T>(write: Write, keys: string[], work: () => Promise<T>): Promise<T> {
+  async write<T>(write: Write, names: Name[], work: () => Promise<T>): Promise<T> {
     try {
-      while (keys.some((key) => this.covers(key))) await Promise.all([ALL, ...keys].map((key) => this.#remove(key)));
+      while (names.some((name) => this.covering(name))) {
+        await Promise.all(names.flatMap(({ key, start }) => [this.#remove(start + ALL), this.#remove(key)]));
+      }
       return await work();
     } catch (error) {
       if (this.#isRetained) {
         if (error instanceof CacheError) this.client["core"].settings.onError(error);
         throw error;
       }
-      for (const key of keys) this.#add(write, key);
+      for (const { key } of names) this.#add(write, key);
       if (!this.#isRetrying) void this.#retry();
       throw error;
     }
@@ -89,13 +102,13 @@ export class FailedWrites {
     const hasDeletion = write === "delete";
     if (hasDeletion) this.#hasRejected = false;
     if (known) {
-      known.count++;
+      known.id = randomUUID();
       known.hasDeletion ||= hasDeletion;
-    } else if (key !== ALL && this.#bytes[write] + size(key) > MAX_BYTES) {
+    } else if (!key.endsWith(ALL) && this.#bytes[write] + size(key) > MAX_BYTES) {
       this.#report("too many to remember");
       if (hasDeletion) failAtExit();
     } else {
-      this.#pending.set(key, { count: 1, account: write, hasDeletion });
+      this.#pending.set(key, { id: randomUUID(), account: write, hasDeletion });
       this.#bytes[write] += size(key);
     }
   }
@@ -124,17 +137,18 @@ export class FailedWrites {
   }
 
   async #send(key: string, failure: Failure): Promise<void> {
-    const { count } = failure;
+    const { id } = failure;
+    const prefix = key.endsWith(ALL) && key.slice(0, -ALL.length);
     try {
       if (this.#isRetained === undefined) await this.client.get(this.scope()); // A response brings the topology.
       if (this.#isRetained === undefined) throw new UnavailableError("no node has described the cluster yet");
-      if (this.#isRetained) this.#lost(`a write has failed, and the old value of ${key || `${this.scope()}*`} stays`);
-      else await (key === ALL ? this.client.invalidatePrefix(this.scope()) : this.client.deleteUnstored(key));
+      if (this.#isRetained) this.#lost(`a write has failed, and the old value of ${prefix ? `${prefix}*` : key} stays`);
+      else await (prefix ? this.client.invalidatePrefix(prefix) : this.client.deleteUnstored(key));
     } catch (error) {
       if (!(error instanceof InvalidArgumentError || error instanceof PermissionDeniedError)) throw error;
       this.#report(error.message);
     }
-    if (failure.count === count && this.#pending.delete(key)) this.#bytes[failure.account] -= size(key);
+    if (failure.id === id && this.#pending.delete(key)) this.#bytes[failure.account] -= size(key);
   }
 
   #report(why: string): void {

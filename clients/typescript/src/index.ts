@@ -14,6 +14,8 @@ export type {
   NearCacheOptions,
   RateLimitOptions,
   SetOptions,
+  Tenant,
+  TenantOptions,
   TlsOptions,
   WriteOptions,
 } from "./options.js";

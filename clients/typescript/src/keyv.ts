@@ -2,9 +2,13 @@ import { createHash } from "node:crypto";
 import { EventEmitter } from "node:events";
 import * as check from "./checks.js";
 import { Client, type Cache } from "./client.js";
-import { ALL, FailedWrites } from "./failed-writes.js";
+import { CacheError } from "./errors.js";
+import { ALL, FailedWrites, type Name } from "./failed-writes.js";
+import { uncached, type Loader } from "./loads.js";
 import type { NearCache } from "./near-cache/near-cache.js";
 import { FIELDS, type ClientOptions } from "./options.js";
+import { namespaceOf } from "./ring.js";
+import { TenantNames, throwawayKey } from "./tenants.js";
 import { text } from "./values.js";
 
 /** With another size, a program would not find or delete the long keys of an older one. */
@@ -18,6 +22,11 @@ export interface KeyvStoreOptions extends Omit<ClientOptions, "nearCache"> {
   nearCache?: true | ClientOptions["nearCache"];
   /** The start of all keys, which selects the namespace of the nodes' settings; by default "keyv:". */
   prefix?: string;
+  /**
+   * Required if the client has tenants. It confirms that nothing above the store shares calls by their key.
+   * cache-manager's `wrap` does, unless it has the protection of "cacheservice/nestjs".
+   */
+  allowTenants?: boolean;
 }
 
 /**
@@ -27,12 +36,15 @@ export interface KeyvStoreOptions extends Omit<ClientOptions, "nearCache"> {
  * The keys of a failed `set`, `delete` or `clear` are misses, and are deleted when the cache is back: up to 4 MiB of
  * keys each for deletions and other writes. In a journaled, strict or noeviction namespace it deletes nothing, and
  * passes the error to `onError` and to Keyv.
+ *
+ * With tenants, the client's `shared` prefixes are matched against the keys that the application gives to Keyv.
  */
 export class KeyvStore extends EventEmitter {
   readonly opts = { dialect: "cacheservice" };
   /** Set by Keyv. */
   namespace?: string;
   readonly #cache: Cache<string>;
+  readonly #core: Client["core"];
   readonly #ownClient?: Client;
   readonly #prefix: string;
   readonly #nearCache?: NearCache;
@@ -44,32 +56,51 @@ export class KeyvStore extends EventEmitter {
   /** Takes a client, or the targets for a new one. `disconnect` closes only a client that the store has created. */
   constructor(client: Client | string | readonly string[], options: KeyvStoreOptions = {}) {
     super();
-    check.options(options, ["prefix", ...(client instanceof Client ? ["nearCache"] : FIELDS.client)]);
-    const { prefix = "keyv:", nearCache, ...rest } = options;
+    check.options(options, ["prefix", "allowTenants", ...(client instanceof Client ? ["nearCache"] : FIELDS.client)]);
+    const { prefix = "keyv:", nearCache, allowTenants, ...rest } = options;
+    const hasTenants = client instanceof Client ? client["core"].hasTenants : rest.tenants !== undefined;
+    if (!check.flag("allowTenants", allowTenants) && hasTenants) {
+      const why = "cache-manager's wrap gives one tenant's result to another without `protect` of cacheservice/nestjs";
+      throw check.invalid("allowTenants", `true, once you use that protection or no wrap (${why})`, allowTenants);
+    }
     if (client instanceof Client && nearCache !== undefined && nearCache !== true) {
       throw check.invalid("nearCache", "true, or else an option of the client that the store is given", nearCache);
     }
     const others = { ...rest, nearCache: nearCache === true ? undefined : nearCache };
     this.#prefix = prefix;
     const used = client instanceof Client ? client : (this.#ownClient = new Client(client, others));
-    if (nearCache === true) this.#nearCache = used["core"].router.nearCache;
-    this.#cache = used.typed(text);
-    this.#failed = new FailedWrites(used, () => this.#key(""));
+    this.#core = used["core"];
+    if (nearCache === true) this.#nearCache = this.#core.router.nearCache;
+    this.#cache = used.withStoredKeys(text);
+    this.#failed = new FailedWrites(this.#cache, () => (hasTenants ? `${namespaceOf(this.#start)}:` : this.#start));
   }
 
   async get<Value>(key: string): Promise<Value | undefined> {
-    const stored = this.#key(key);
-    return this.#failed.covers(stored) ? undefined : (this.#cache.get(stored) as Promise<Value | undefined>);
+    const name = this.#find(key);
+    return name && !this.#failed.covering(name) ? (this.#cache.get(name.key) as Promise<Value | undefined>) : undefined;
   }
 
   async getMany<Value>(keys: string[]): Promise<(Value | undefined)[]> {
     return Promise.all(keys.map((key) => this.get<Value>(key)));
   }
 
+  /** @internal Like the client's. An entry that a failed write has outdated is neither read nor replaced. */
+  getOrLoad(key: string, loader: Loader<string>, background: boolean): Promise<string | undefined> {
+    const name = this.#find(key);
+    const failure = name && this.#failed.covering(name);
+    if (name && !failure) return this.#cache.getOrLoad(name.key, loader, { background });
+    return this.#cache.getOrLoad(throwawayKey(name?.key ?? this.#start, failure), uncached(loader));
+  }
+
+  /** @internal */
+  get isClosed(): boolean {
+    return this.#core.closed.aborted;
+  }
+
   async set(key: string, value: string, ttlMs = 0): Promise<boolean> {
-    const stored = this.#key(key);
+    const name = this.#name(key);
     if (ttlMs < 0) await this.delete(key);
-    else await this.#failed.write("set", [stored], () => this.#cache.set(stored, value, { ttlMs: ttlMs || null }));
+    else await this.#failed.write("set", [name], () => this.#cache.set(name.key, value, { ttlMs: ttlMs || null }));
     return true;
   }
 
@@ -86,18 +117,19 @@ export class KeyvStore extends EventEmitter {
   }
 
   async delete(key: string): Promise<boolean> {
-    const stored = this.#key(key);
-    return this.#failed.write("delete", [stored], () => this.#cache.delete(stored));
+    const name = this.#name(key);
+    return this.#failed.write("delete", [name], () => this.#cache.delete(name.key));
   }
 
   async deleteMany(keys: string[]): Promise<boolean> {
-    const stored = keys.map((key) => this.#key(key));
-    return (await this.#failed.write("delete", stored, () => this.#cache.deleteMany(stored))) > 0;
+    const names = keys.map((key) => this.#name(key));
+    return (await this.#failed.write("delete", names, () => this.#cache.deleteMany(names.map(({ key }) => key)))) > 0;
   }
 
-  /** Removes the entries of this Keyv namespace, and no others. */
+  /** Removes the entries of this Keyv namespace, and no others. With tenants, it removes only the current tenant's. */
   async clear(): Promise<void> {
-    await this.#failed.write("delete", [ALL], () => this.#cache.invalidatePrefix(this.#key("")));
+    const start = this.#startFor(undefined, true)!;
+    await this.#failed.write("delete", [{ key: start + ALL, start }], () => this.#cache.invalidatePrefix(start));
   }
 
   /** Rejects if a deletion has failed, and a last attempt fails too. */
@@ -105,19 +137,36 @@ export class KeyvStore extends EventEmitter {
     await this.#failed.finish().finally(() => this.#ownClient?.close());
   }
 
-  /**
-   * Adds the namespace, because Keyv's own prefix is optional, and the one of "a" also matches "a:b".
-   * Keyv takes any string, such as a URL or a query, so a long or malformed one is replaced by its hash.
-   */
-  #key(key: string): string {
-    const start = this.#start;
-    const whole = start + key;
-    if (whole.isWellFormed() && Buffer.byteLength(whole) <= MAX_UNHASHED_BYTES && whole[start.length] !== "#")
-      return whole;
-    return `${start}#${createHash("sha256").update(whole, "utf16le").digest("hex")}`;
+  /** For a write, which must have a tenant if the key needs one. */
+  #name(key: string): Name {
+    return nameOf(this.#startFor(key, true)!, key);
   }
 
-  /** Keyv sets the namespace after the constructor. Stores with other namespaces have not asked for copies. */
+  /** For a read, which misses otherwise. */
+  #find(key: string): Name | undefined {
+    const start = this.#startFor(key, false);
+    return start === undefined ? undefined : nameOf(start, key);
+  }
+
+  /** Returns how the stored key begins, with the tenant unless the application's key is shared. */
+  #startFor(key: string | undefined, isRequired: boolean): string | undefined {
+    try {
+      const [names, start] = [this.#core.names(), this.#start];
+      if (!(names instanceof TenantNames)) return start;
+      const added = `${this.namespace}:`; // By Keyv 5.
+      const named = this.namespace && key?.startsWith(added) ? key.slice(added.length) : key;
+      if (named !== undefined && names.isShared(named)) return names.sharedKey(start);
+      return isRequired || names.hasTenant ? names.ownKey(start) : undefined;
+    } catch (error) {
+      if (error instanceof CacheError) this.#core.settings.onError(error); // Keyv hides it.
+      throw error;
+    }
+  }
+
+  /**
+   * Has the namespace, because Keyv's own prefix is optional, and the one of "a" also matches "a:b".
+   * Keyv sets it after the constructor. Stores with other namespaces have not asked for copies.
+   */
   get #start(): string {
     const { namespace } = this;
     if (!this.#scope || this.#scope.namespace !== namespace) {
@@ -126,4 +175,11 @@ export class KeyvStore extends EventEmitter {
     }
     return this.#scope.start;
   }
+}
+
+/** Keyv takes any string, such as a URL or a query, so a long or malformed one is replaced by its hash. */
+function nameOf(start: string, key: string): Name {
+  const whole = start + key;
+  const fits = whole.isWellFormed() && Buffer.byteLength(whole) <= MAX_UNHASHED_BYTES && whole[start.length] !== "#";
+  return { start, key: fits ? whole : `${start}#${createHash("sha256").update(whole, "utf16le").digest("hex")}` };
 }

@@ -6,7 +6,7 @@ import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 import { inspect } from "node:util";
 import { abortable, backoff, onAbort, sleep, watcher, within } from "./abort.js";
 import { Effect, hasValue, leasedRead, type Lease, type LeasedRead, type Scope } from "./call.js";
-import { invalid } from "./checks.js";
+import { cut, invalid, seconds, ttlMs } from "./checks.js";
 import { kindOf, type Predicate } from "./error-kind.js";
 import {
   DeadlineExceededError,
@@ -18,6 +18,7 @@ import {
 } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
+import type { WriteOptions } from "./options.js";
 import { originOf, OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS } from "./origin.js";
 import type { Router } from "./router.js";
 import { isOutage, isTooLarge } from "./status.js";
@@ -68,6 +69,10 @@ export interface LoadContext {
    * may then still have the old value. False while the cache is unreachable.
    */
   recentlyChanged: boolean;
+  /** @internal The cached value, if the load only verifies it. */
+  verified?: unknown;
+  /** @internal Replaces the call's durations. With false, the value is returned but not cached. */
+  keep(durations: Pick<WriteOptions, "ttlMs" | "staleMs"> | false): void;
 }
 
 /** The checked arguments of one call of `getOrLoad`. */
@@ -104,6 +109,8 @@ export interface Job<T> {
   loading?: Promise<void>;
   /** The jobs whose loaders are running within its own, and so under its permit. */
   nested?: Set<Job<unknown>>;
+  /** Whether its loader has declined to have its result cached. */
+  isUncached?: boolean;
   /** The loader's result, from before it is stored. */
   loaded?: Loaded;
   /** The loader's error, from before it is reported to the node. */
@@ -516,6 +523,10 @@ export class Loads {
     }
     const { data, unencodable } = loaded;
     if (!lease) return loaded;
+    if (job.isUncached) {
+      this.router.onUnwantedLease(job.key, lease.token, { notCacheable: "its caller does not cache it" });
+      return job.verified ?? loaded;
+    }
     if (unencodable) {
       this.#notCached(job, lease, unencodable.cause, false);
       return job.verified ?? loaded;
@@ -566,8 +577,7 @@ export class Loads {
     let result;
     try {
       stop.signal.throwIfAborted();
-      const context = { recentlyChanged: lease?.recentlyChanged ?? false };
-      result = Promise.resolve(enclosing.run([...outer, job], loader, stop.signal, context));
+      result = Promise.resolve(enclosing.run([...outer, job], loader, stop.signal, contextOf(job, lease)));
       job.loading = result.then(
         () => end(true),
         () => end(false),
@@ -689,6 +699,28 @@ export class Loads {
   }
 }
 
+function contextOf(job: Job<unknown>, lease: Lease | undefined): LoadContext {
+  return {
+    recentlyChanged: lease?.recentlyChanged ?? false,
+    get verified() {
+      return job.values.decode(job.verified?.data);
+    },
+    keep(durations) {
+      if (!durations) return void (job.isUncached = true);
+      job.entry.ttlSeconds = ttlMs(durations.ttlMs) / 1000;
+      job.entry.staleSeconds = seconds("staleMs", durations.staleMs);
+    },
+  };
+}
+
+/** Returns a loader whose result is not cached, whether that is a value or an absence. */
+export function uncached<T>(loader: Loader<T>): Loader<T> {
+  return (signal, context) => {
+    context.keep(false);
+    return loader(signal, context);
+  };
+}
+
 function encode<T>(values: Values<T>, value: T | null | undefined): Loaded {
   if (value === undefined || value === null) return {};
   try {
@@ -752,6 +784,5 @@ function loadFailed({ error, retryAfterMs, mayWait, errorKind }: driver.LoadFail
 
 /** Formats a loader's error for other callers. */
 function describe(error: unknown): string {
-  const text = error instanceof Error ? `${error.name}: ${error.message}` : inspect(error);
-  return text.slice(0, new TextEncoder().encodeInto(text, new Uint8Array(MAX_ERROR_BYTES)).read);
+  return cut(error instanceof Error ? `${error.name}: ${error.message}` : inspect(error), MAX_ERROR_BYTES);
 }

@@ -32,8 +32,24 @@ export interface ClientOptions {
   meterProvider?: MeterProvider;
   /** By default, the client keeps copies of popular keys in namespaces with `near_cache = true`. False declines them. */
   nearCache?: NearCacheOptions | false;
+  /** Gives each tenant keys and tags of its own. */
+  tenants?: TenantOptions;
   /** Overrides options of the grpc-js channels. */
   channelOptions?: ChannelOptions;
+}
+
+/** A string of up to 128 bytes, or an integer, which is the same tenant as its digits. */
+export type Tenant = string | number | bigint;
+
+/**
+ * Without a tenant, a read misses, a load runs uncached, and a write or an invalidation rejects with an
+ * InvalidArgumentError, unless its name is shared. Locks are always shared.
+ */
+export interface TenantOptions {
+  /** An AsyncLocalStorage, or a function that each call runs first. Undefined, null and "" mean that there is none. */
+  current: { getStore(): Tenant | null | undefined } | (() => Tenant | null | undefined);
+  /** Keys and tags with these prefixes belong to no tenant. A shared entry can have only shared tags. */
+  shared?: readonly string[];
 }
 
 export interface NearCacheOptions {
@@ -153,9 +169,11 @@ export const FIELDS = {
     "tracerProvider",
     "meterProvider",
     "nearCache",
+    "tenants",
     "channelOptions",
   ),
   nearCache: names<NearCacheOptions>("prefixes", "maxBytes"),
+  tenants: names<TenantOptions>("current", "shared"),
   tls: names<TlsOptions>("ca", "cert", "key", "serverName"),
   call: names<CallOptions>("signal"),
   invalidate: names<InvalidateOptions>("signal", "overMs"),

@@ -1,5 +1,6 @@
 // The adapter for the conformance tests. clients/conformance/README.md describes its protocol.
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { Metadata, status } from "@grpc/grpc-js";
@@ -10,6 +11,7 @@ type Message = Record<string, any>;
 
 let cache: Client;
 let waitMs: number | undefined;
+const tenant = new AsyncLocalStorage<string>();
 const locks = new Map<string, Lock>();
 const running = new Map<number, AbortController>();
 const loaders = new Map<number, (reply: Message) => void>();
@@ -79,6 +81,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
         tls: request.ca_file && { ca: readFileSync(request.ca_file) },
         token: request.token,
         isOutage: predicate(request),
+        tenants: request.tenants && { current: tenant, shared: request.tenants.shared },
         nearCache: request.near_cache
           ? { prefixes: request.near_cache.prefixes, maxBytes: request.near_cache.max_bytes }
           : (request.near_cache ?? undefined),
@@ -108,6 +111,8 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
       return cache.invalidateTag(request.tag, options);
     case "invalidate_prefix":
       return cache.invalidatePrefix(request.prefix, options);
+    case "invalidate_tenant":
+      return cache.invalidateTenant(request.name, options);
     case "rate_limit": {
       const { allowed, remaining } = await cache.rateLimit(key, {
         limit: request.limit,
@@ -152,7 +157,8 @@ createInterface({ input: process.stdin })
     const { id } = request;
     const controller = new AbortController();
     running.set(id, controller);
-    execute(request, controller.signal)
+    const run = () => execute(request, controller.signal);
+    (request.tenant === undefined ? run() : tenant.run(request.tenant, run))
       .then((result) => write({ id, result }))
       .catch((error) => write({ id, error: error.reason ?? error.name, message: error.message }))
       .finally(() => running.delete(id));

@@ -5,6 +5,7 @@ import { afterAll, describe, expect, test } from "vitest";
 import { Client } from "../src/index.js";
 import { KeyvStore } from "../src/keyv.js";
 import { TARGET, timeoutMs } from "./cluster.js";
+import { refusing } from "./faults.js";
 
 const client = new Client(TARGET, { timeoutMs });
 const store = (): KeyvStoreAdapter => new KeyvStore(client);
@@ -41,13 +42,7 @@ function failing(namespace: string, target = TARGET) {
   const errors: string[] = [];
   const own = new Client(target, { timeoutMs, onError: (error) => void errors.push(error.message) });
   vitest.onTestFinished(() => own.close().then(() => void (process.exitCode = 0)));
-  const settings = own["core"].router["settings"];
-  async function outage(work: () => Promise<unknown>) {
-    const { maxPendingBytes } = settings;
-    settings.maxPendingBytes = 0;
-    await work();
-    settings.maxPendingBytes = maxPendingBytes;
-  }
+  const outage = (work: () => Promise<unknown>) => refusing(own, work);
   const [keyv, other] = [new KeyvStore(own), store()].map((store) => new Keyv({ store, namespace }));
   return { keyv, other, outage, errors, own };
 }

@@ -1,10 +1,12 @@
 import { readFileSync } from "node:fs";
 import { beforeAll, expect, test } from "vitest";
+import { InvalidArgumentError } from "../src/errors.js";
 import { ErrorKind } from "../src/generated/cacheservice/v1/cache.js";
 import { MemberPhase, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
 import { Origin, type Permit } from "../src/origin.js";
 import { position, prepareHash, Ring, STEP_TOKENS } from "../src/ring.js";
 import { sqlKind } from "../src/sql-state.js";
+import { TenantNames, type Pattern } from "../src/tenants.js";
 import { compress, decompress, json } from "../src/values.js";
 
 const read = (name: string): Record<string, Record<string, any>[]> =>
@@ -79,4 +81,22 @@ test.each(read("origin").stories)("origin: $name", ({ steps, ...story }) => {
 
 test.each(Object.values(read("errors")).flat())("$state $number is $kind", ({ state, number, kind }) => {
   expect(sqlKind(state, number)).toBe(ErrorKind[kind as keyof typeof ErrorKind]);
+});
+
+const joined = ({ prefix, filter }: Pattern) => prefix + filter;
+
+function expectName(stored: () => string, expected: string | null): void {
+  if (expected === null) expect(stored).toThrow(InvalidArgumentError);
+  else expect(stored()).toBe(expected);
+}
+
+test.each(read("tenants").names)("$name of $tenant", ({ shared, tenant, name, key, tag, pattern }) => {
+  const names = () => new TenantNames(tenant, shared);
+  expectName(() => names().key(name), key);
+  expectName(() => names().tag(name), tag);
+  expectName(() => joined(names().pattern(name)), pattern);
+});
+
+test.each(read("tenants").tenants)("all keys of $tenant", ({ tenant, pattern }) => {
+  expectName(() => joined(new TenantNames(tenant).inNamespaces("")), pattern);
 });

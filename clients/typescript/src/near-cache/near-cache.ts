@@ -7,6 +7,7 @@ import type { Cluster } from "../cluster.js";
 import type { Connection } from "../connection.js";
 import type { HoldResponse } from "../generated/cacheservice/driver/v1/driver.js";
 import type { NearCacheOptions } from "../options.js";
+import { callerKey } from "../tenants.js";
 import { Copies, type Copy } from "./copies.js";
 import { observe, type NearCacheStats } from "./metrics.js";
 import { ReadCounts } from "./popularity.js";
@@ -65,7 +66,9 @@ export class NearCache implements Holder {
   }
 
   isAskedFor(key: string): boolean {
-    for (const prefix of this.#prefixes) if (key.startsWith(prefix)) return true;
+    if (!this.#prefixes.length) return false;
+    const named = callerKey(key);
+    for (const prefix of this.#prefixes) if (named.startsWith(prefix) || key.startsWith(prefix)) return true;
     return false;
   }
 

@@ -1,0 +1,114 @@
+// What the scenarios in clients/conformance/test_tenants.py do not reach: the option, stubs, old nodes and Keyv.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { randomUUID } from "node:crypto";
+import Keyv from "keyv";
+import { expect, onTestFinished, test } from "vitest";
+import { ClusterServiceClient, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
+import { Client, InvalidArgumentError, type ClientOptions, type Tenant } from "../src/index.js";
+import { KeyvStore, type KeyvStoreOptions } from "../src/keyv.js";
+import { requireFilters } from "../src/tenants.js";
+import { TARGET, timeoutMs } from "./cluster.js";
+import { refusing } from "./faults.js";
+
+const current = new AsyncLocalStorage<Tenant>();
+const tenants = { current, shared: ["plan:"] };
+
+function connect(options: ClientOptions = {}): Client {
+  const client = new Client(TARGET, { timeoutMs, tenants, ...options });
+  onTestFinished(() => client.close());
+  return client;
+}
+
+function keyvOf(client: Client, options: KeyvStoreOptions = {}, useKeyPrefix = true) {
+  const store = new KeyvStore(client, { allowTenants: true, ...options });
+  const keyv = new Keyv({ store, namespace: randomUUID(), useKeyPrefix });
+  const read = (key: string) => Promise.all(["a", "b", ""].map((tenant) => current.run(tenant, () => keyv.get(key))));
+  const fill = (key: string) =>
+    Promise.all(["a", "b"].map((tenant) => current.run(tenant, () => keyv.set(key, tenant))));
+  return { keyv, read, fill };
+}
+
+test("a function's tenant counts as it is when the call begins, also for a typed view", async () => {
+  let tenant: Tenant = 7;
+  const [client, key] = [connect({ tenants: { current: () => tenant } }), `own:${randomUUID()}`];
+  const loading = client.typed().getOrLoad(key, async () => (tenant = 8));
+  expect([await loading, await client.get(key)]).toEqual([8, undefined]);
+  for (tenant of ["7", 7n]) expect(await client.get(key)).toBe(8);
+});
+
+test.each([[{ id: 1 }], [Promise.resolve("a")], [true], [NaN], [2 ** 53], ["\ud800"]])(
+  "the tenant %o is refused",
+  async (tenant) => {
+    const client = connect({ tenants: { current: () => tenant as never } });
+    await expect(client.getOrLoad("key", () => 1)).rejects.toThrow("tenant must be");
+  },
+);
+
+test.each<object>([current, {}, { current: "a" }, ...["plan:", [""], ["a@"]].map((shared) => ({ current, shared }))])(
+  "mistaken option %#",
+  (tenants) => expect(() => new Client(TARGET, { tenants: tenants as never })).toThrow(InvalidArgumentError),
+);
+
+test("a stub takes only stored keys", async () => {
+  const client = connect();
+  await current.run("a", async () => {
+    await expect(client.stub(ClusterServiceClient, "fans:1")).rejects.toThrow("storedKey");
+    expect(client.storedKey("fans:1")).toBe("fans:@t=a:1");
+    for (const key of ["fans:@t=a:1", "plan:1", undefined]) {
+      expect(await client.stub(ClusterServiceClient, key)).toBeInstanceOf(ClusterServiceClient);
+    }
+  });
+});
+
+test("only a running node that is known to be old keeps a tenant from being removed", () => {
+  const members = [
+    { nodeId: "old", protocol: 15, state: MemberState.SUSPECT },
+    { nodeId: "dead", protocol: 15, state: MemberState.DEAD },
+    { nodeId: "unknown", protocol: 0, state: MemberState.ALIVE },
+    { nodeId: "new", protocol: 16, state: MemberState.ALIVE },
+  ];
+  expect(() => requireFilters(Topology.create({ members }))).toThrow("version of old cannot");
+});
+
+test("a Keyv store refuses tenants by default, because wrap would mix them up", () => {
+  expect(() => new KeyvStore(connect())).toThrow("allowTenants");
+  expect(() => new KeyvStore(TARGET, { tenants })).toThrow("allowTenants");
+});
+
+test.each([true, false])("Keyv keeps tenants apart, with useKeyPrefix %s", async (useKeyPrefix) => {
+  const errors: string[] = [];
+  const client = connect({ onError: ({ message }) => void errors.push(message) });
+  const { keyv, read, fill } = keyvOf(client, {}, useKeyPrefix);
+  const [long, longShared] = ["x".repeat(2000), "plan:".padEnd(2000)];
+  for (const key of ["plan:1", longShared]) await keyv.set(key, "all");
+  for (const change of [(key: string) => keyv.delete(key), (key: string) => keyv.delete([key]), () => keyv.clear()]) {
+    for (const key of ["key", long]) {
+      await fill(key);
+      expect(await read(key)).toEqual(["a", "b", undefined]);
+      await current.run("a", () => change(key));
+      expect(await read(key)).toEqual([undefined, "b", undefined]);
+    }
+  }
+  expect([await keyv.set("key", 1), await keyv.delete("key"), await keyv.clear()]).toEqual([false, false, undefined]);
+  expect(errors).toEqual(Array(3).fill(expect.stringContaining("tenant must be set")));
+  for (const key of ["plan:1", longShared]) expect(await read(key)).toEqual(["all", "all", "all"]);
+});
+
+test.each(["delete", "clear"] as const)("a tenant's failed %s is made up for, for it alone", async (write) => {
+  const client = connect();
+  const { keyv, read, fill } = keyvOf(client);
+  await fill("key");
+  await refusing(client, () => current.run("a", () => keyv[write]("key")));
+  expect(await read("key")).toEqual([undefined, "b", undefined]);
+  await current.run("b", () => keyv.disconnect());
+  expect(await read("key")).toEqual([undefined, "b", undefined]);
+});
+
+test("Keyv's near cache has copies for each tenant", async () => {
+  const client = connect();
+  const { read, fill } = keyvOf(client, { nearCache: true });
+  await fill("key");
+  do expect(await read("key")).toEqual(["a", "b", undefined]);
+  while (client.nearCacheStats().hits < 4 || client.nearCacheStats().copies < 2);
+});
