@@ -161,7 +161,7 @@ def test_nestjs_shares_a_query_within_a_tenant_and_stores_no_old_row(
 
 
 def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
-    install(tmp_path, "module", "keyv@5", "@types/node@20")
+    install(tmp_path, "module", "keyv@5", "@types/node@20", "--legacy-peer-deps")  # As Yarn, without peers.
     service, guide = map(_samples, (PACKAGE / "README.md", ROOT / "docs/guides/typescript.md"))
     assert len(service.splitlines()) <= 20
     port = free_port()

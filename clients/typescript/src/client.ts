@@ -103,7 +103,7 @@ export class Cache<T = unknown> {
       FIELDS.call,
       options,
       surplus,
-      (scope) => this.#get(this.core.names(), check.text("key", key), scope) as Promise<V | undefined>,
+      (scope) => this.#get(this.core.names().find(key), scope) as Promise<V | undefined>,
     );
   }
 
@@ -117,9 +117,9 @@ export class Cache<T = unknown> {
     ...surplus: []
   ): Promise<Entry<V> | null | undefined> {
     return this.#call("get_entry", FIELDS.call, options, surplus, async (scope) => {
-      const names = this.core.names();
-      if (!names.has(check.text("key", key))) return undefined;
-      const request = driver.GetRequest.create({ key: names.key(key), inLoader: isInLoader() });
+      const stored = this.core.names().find(key);
+      if (!stored) return undefined;
+      const request = driver.GetRequest.create({ key: stored, inLoader: isInLoader() });
       const found = await this.#execute("get", request, Effect.None, scope);
       if (!hasValue(found.outcome)) return found.outcome === pb.GetOutcome.ABSENT ? null : undefined;
       const value = this.#values.decode(found.value) as V;
@@ -155,17 +155,17 @@ export class Cache<T = unknown> {
     return this.#call("get_or_load", FIELDS.load, options, surplus, (scope) => {
       if (typeof loader !== "function") throw check.invalid("loader", "a function", typeof loader);
       const names = this.core.names();
-      const isCached = names.has(check.text("key", key));
+      const stored = names.find(key);
       return this.core.loads.get<T>({
-        key: isCached ? names.key(key) : throwawayKey(key),
-        loader: isCached ? loader : uncached(loader),
+        key: stored ?? throwawayKey(key),
+        loader: stored ? loader : uncached(loader),
         values: this.#values,
         scope,
         entry: {
           ttlSeconds: check.ttlMs(options.ttlMs) / 1000,
           staleSeconds: check.seconds("staleMs", options.staleMs),
           staleIfErrorSeconds: check.seconds("staleIfErrorMs", options.staleIfErrorMs),
-          tags: isCached ? names.tags(options.tags, key) : [],
+          tags: stored ? names.tags(options.tags, key) : [],
         },
         absentTtlSeconds: check.seconds("absentTtlMs", options.absentTtlMs),
         loadTimeoutMs: check.duration("loadTimeoutMs", options.loadTimeoutMs ?? 5 * MINUTE_MS, 1, DAY_MS),
@@ -242,7 +242,8 @@ export class Cache<T = unknown> {
   getMany<V extends T = T>(keys: Iterable<string>, options: CallOptions = {}, ...surplus: []): Promise<Map<string, V>> {
     return this.#call("get_many", FIELDS.call, options, surplus, async (scope) => {
       const [names, distinct] = [this.core.names(), check.keys(keys)];
-      const values = await Promise.all(distinct.map((key) => this.#get(names, key, scope)));
+      const stored = distinct.map((key) => names.find(key));
+      const values = await Promise.all(stored.map((key) => this.#get(key, scope)));
       return new Map(
         distinct.map((key, row) => [key, values[row] as V] as const).filter(([, value]) => value !== undefined),
       );
@@ -341,9 +342,8 @@ export class Cache<T = unknown> {
     }
   }
 
-  #get(names: Names, named: string, scope: Scope): Promise<T | undefined> {
-    if (!names.has(named)) return Promise.resolve(undefined);
-    const key = names.key(named);
+  #get(key: string | undefined, scope: Scope): Promise<T | undefined> {
+    if (!key) return Promise.resolve(undefined);
     const inLoader = isInLoader();
     const found = inLoader ? undefined : this.core.router.nearCache.read(key, false, scope.signal);
     if (!found) return this.#getFromNode(key, inLoader, scope);

@@ -16,9 +16,9 @@ const FILTER_PROTOCOL = 16;
 
 /** Checks the names in one call, and returns them as they are stored. Without tenants, they stay as they are. */
 export class Names {
-  /** Whether the key can have an entry. If not, a read misses and a load runs uncached. */
-  has(_key: string): boolean {
-    return true;
+  /** Like `key`, but undefined if the key can have no entry. Then a read misses, and a load runs uncached. */
+  find(key: string): string | undefined {
+    return this.key(key);
   }
 
   key(key: string): string {
@@ -71,8 +71,8 @@ export class TenantNames extends Names {
     return this.shared.some((prefix) => name.startsWith(prefix));
   }
 
-  override has(key: string): boolean {
-    return this.hasTenant || this.isShared(key);
+  override find(key: string): string | undefined {
+    return this.hasTenant || this.isShared(super.key(key)) ? this.key(key) : undefined;
   }
 
   override key(key: string): string {
