@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
@@ -163,20 +163,31 @@ async def _transact(
     return _response(outcome)
 
 
-async def _run_split(context: CommandContext, split: Split) -> list[Reply]:
-    size = split.part_count * PART_BYTES
+@contextmanager
+def held_parts(context: CommandContext, count: int) -> Iterator[None]:
+    """Charges the connection for so many parts of a command. Raises Overloaded if there is no room."""
+    size = count * PART_BYTES
     if size > MAX_WINDOW_BYTES and not context.budget.has_room(size):
         raise no_room()
     context.budget.hold(size)
     try:
+        yield
+    finally:
+        context.budget.free(size)
+
+
+def reply_too_large(gateway: Gateway) -> Error:
+    return Error(f"ERR a reply must be at most {gateway.max_message_bytes} bytes (max_message_bytes)")
+
+
+async def _run_split(context: CommandContext, split: Split) -> list[Reply]:
+    with held_parts(context, split.part_count):
         for index in range(split.part_count):
             await _pause_between_steps(context, index)
             split.add_next()
         outcomes = await _execute(
             context, (build(indivisible(group), context.version, context.database) for group in split.groups)
         )
-    finally:
-        context.budget.free(size)
     responses = [
         outcome if isinstance(outcome, list) else [encode(error_reply(outcome), context.version)] * len(group)
         for group, outcome in zip(split.groups, outcomes, strict=True)
@@ -214,9 +225,7 @@ async def _execute(
             outcomes.append(result.response)
             size += result.size
             if size > gateway.max_message_bytes:
-                raise Error(
-                    f"ERR a reply must be at most {gateway.max_message_bytes} bytes (max_message_bytes)"
-                )
+                raise reply_too_large(gateway)
     return outcomes
 
 

@@ -11,8 +11,9 @@ from typing import Final, Protocol
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.errors import error_reply
-from cacheservice.frontends.resp.execution import CommandContext, run_command
+from cacheservice.frontends.resp.execution import CommandContext, reply_too_large, run_command
 from cacheservice.frontends.resp.oversized import discard, lacked_room, replaced_names
+from cacheservice.frontends.resp.plain_slices import run_plain_slices
 from cacheservice.frontends.resp.requests import Request
 from cacheservice.resp.protocol import Encoded, Error, Reply, encode
 from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows
@@ -46,8 +47,9 @@ def run_to_end(connection: Receiver, args: list[bytes]) -> Reply:
 
 async def _run_and_finish(connection: Receiver, args: list[bytes]) -> Reply:
     try:
-        reply = await run_command(connection, args)
-    except Error as error:
+        slices = await run_plain_slices(connection, args)
+        reply = Encoded(_joined(slices)) if slices else await run_command(connection, args)
+    except (Error, CacheServiceError) as error:
         reply = error_reply(error)
     if lacked_room(reply):
         return await discard(connection, replaced_names(args), reply)
@@ -136,7 +138,7 @@ class _Sender:
                 replies.append(reply)
                 self._hold(len(reply))
                 if only_reads and self._held - held > max_bytes:
-                    raise Error(f"ERR a reply must be at most {max_bytes} bytes (max_message_bytes)")
+                    raise reply_too_large(connection.gateway)
         except (Error, CacheServiceError) as error:
             return encode(error_reply(error), connection.version)
         finally:

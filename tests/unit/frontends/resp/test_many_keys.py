@@ -59,6 +59,28 @@ async def test_a_command_may_exceed_a_message_also_in_a_transaction(prefix: str)
         assert redis_buffer_bytes(cluster.servers["n1"]) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("last", ["plain", "{tag}"])
+async def test_mset_and_mget_of_more_keys_than_a_batch_keep_their_order(last: str) -> None:
+    async with redis_cluster(2) as cluster:
+        redis, keys = await cluster.connect(), [*names(), last]
+        pairs = [word for key in keys for word in (key, f"of {key}")]
+        assert await redis.pipeline(["MSET", *pairs, keys[0], "again"], "SADD set v") == [b"OK", 1]
+        expected = [b"again", *[f"of {key}".encode() for key in keys[1:]], None, None]
+        assert await redis(["MGET", *keys, "missing", "set"]) == expected
+        assert (await redis(["MSET", *pairs, "k" * 100_000, "v"])).startswith("ERR")
+        assert await redis(["GET", keys[0]]) == b"again"
+        assert redis_buffer_bytes(cluster.servers["n1"]) == 0
+
+
+@pytest.mark.parametrize("size", [200, 2_000])
+async def test_the_reply_to_mget_of_many_keys_is_bounded(size: int) -> None:
+    async with redis_cluster(1, max_message_bytes="1MiB", max_value_bytes="2KiB") as cluster:
+        redis = await cluster.connect()
+        await redis(["SET", "k", "v" * size])
+        assert "max_message_bytes" in await redis(["MGET", *["k"] * (MAX_BATCH + 1)])
+
+
 async def test_a_transaction_that_needs_atomicity_is_refused(redis: RedisClient) -> None:
     for commands in (["MULTI", "INCR {t}a"], ["WATCH {t}a", "MULTI"]):
         *_, reply, left = await redis.pipeline(
