@@ -215,7 +215,7 @@ def test_the_function_in_java_is_the_one_that_is_tested() -> None:
     assert indent(block.code, "  ") in (ROOT / "tests/e2e/java_client/Client.java").read_text()
 
 
-@pytest.mark.parametrize("page", ["java.md", "grpc-services.md", "spring.md"])
+@pytest.mark.parametrize("page", ["java.md", "grpc-services.md", "spring.md", "tenants.md"])
 def test_samples_in_java_are_quoted_from_its_tests(page: str) -> None:
     tests = " ".join(
         word for path in ROOT.glob("clients/java/**/*Test.java") for word in path.read_text().split()

@@ -62,7 +62,8 @@ def test_the_stubs_are_up_to_date(tool: Callable[[str], str], tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(
-    "page", ["clients/go/README.md", "docs/guides/go.md", "docs/guides/grpc-services.md"]
+    "page",
+    ["clients/go/README.md", *[f"docs/guides/{name}.md" for name in ("go", "grpc-services", "tenants")]],
 )
 def test_the_samples_are_short_and_come_from_tested_files(page: str) -> None:
     sources = "".join(file.read_text() for file in CLIENT.glob("example/**/*.go"))

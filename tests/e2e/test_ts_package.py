@@ -162,16 +162,19 @@ def test_nestjs_shares_a_query_within_a_tenant_and_stores_no_old_row(
 
 def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
     install(tmp_path, "module", "keyv@5", "@types/node@20", "--legacy-peer-deps")  # As Yarn, without peers.
-    service, guide = map(_samples, (PACKAGE / "README.md", ROOT / "docs/guides/typescript.md"))
+    service = _samples(PACKAGE / "README.md")
+    guides = {name: _samples(ROOT / f"docs/guides/{name}.md") for name in ("typescript", "tenants")}
     assert len(service.splitlines()) <= 20
     port = free_port()
-    for name, code in (("service.ts", service.replace("8080", str(port))), ("guide.ts", guide)):
-        patient = f'"{shared_cluster.addresses[0]}", {{ timeoutMs: 30_000 }}'
-        (tmp_path / name).write_text(code.replace('"127.0.0.1:7700"', patient))
-    run(TOOLS / "tsc", *TSC_OPTIONS, "service.ts", "guide.ts", folder=tmp_path)
+    for name, code in {"service": service.replace("8080", str(port)), **guides}.items():
+        patient = f'"{shared_cluster.addresses[0]}", {{ timeoutMs: 30_000'
+        with_options = code.replace('"127.0.0.1:7700", {', patient + ",")
+        (tmp_path / f"{name}.ts").write_text(with_options.replace('"127.0.0.1:7700"', patient + " }"))
+    run(TOOLS / "tsc", *TSC_OPTIONS, "service.ts", "typescript.ts", "tenants.ts", folder=tmp_path)
 
-    printed = [line.rpartition("// ")[2] for line in guide.splitlines() if "console.log(" in line]
-    assert run("node", "guide.js", folder=tmp_path).splitlines() == printed
+    for name, guide in guides.items():
+        printed = [line.rpartition("// ")[2] for line in guide.splitlines() if "console.log(" in line]
+        assert run("node", f"{name}.js", folder=tmp_path).splitlines() == printed
     with subprocess.Popen(("node", "service.js"), cwd=tmp_path, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
