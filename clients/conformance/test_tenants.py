@@ -20,14 +20,6 @@ from clients.conformance.stored import HOUR_MS, until_stored
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
 TENANTS = {"shared": ["plan:"]}
-WITH_TENANTS = ("python", "go", "java", "typescript")
-
-
-@pytest.fixture
-def adapter(adapter: Adapter) -> Adapter:
-    if adapter.language not in WITH_TENANTS:
-        pytest.skip("its client has no tenants")
-    return adapter
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -39,11 +31,7 @@ async def client(adapter: Adapter, cluster: LocalCluster) -> AsyncIterator[Adapt
 @pytest_asyncio.fixture(loop_scope="module")
 async def clients(adapters: list[Adapter], cluster: LocalCluster) -> AsyncIterator[list[Adapter]]:
     async with AsyncExitStack() as stack:
-        opened = [
-            each.opened(cluster.addresses[0], tenants=TENANTS)
-            for each in adapters
-            if each.language in WITH_TENANTS
-        ]
+        opened = [each.opened(cluster.addresses[0], tenants=TENANTS) for each in adapters]
         yield [await stack.enter_async_context(each) for each in opened]
 
 

@@ -363,7 +363,8 @@ async def test_waiting_callers_that_have_left_hold_no_threads(
     loading = server("Get", id=item)
     handler = await origin.next()
     for result in await asyncio.gather(*(server("Get", id=item, timeout=1) for _ in range(40))):
-        assert result.code is StatusCode.DEADLINE_EXCEEDED
+        # gRPC-Go resets the stream at the deadline, which may come before the caller's own timer.
+        assert result.code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
     assert (await origin.play(server("Plain", timeout=30), "served")).text == "served"
     handler.end()
     await loading

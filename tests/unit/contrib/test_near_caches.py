@@ -122,7 +122,7 @@ def test_fastapi(node, namespace, options):
     assert asyncio.run(get()) == 1
 
 
-def served(namespace):
+def served(namespace, is_async=False):
     loads, request = count(), pb.Ask(id=secrets.token_hex(8)).SerializeToString()
     policies = {"conformance.Catalog.Plain": public(namespace + ":{*}")}
 
@@ -130,7 +130,13 @@ def served(namespace):
         with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
             return channel.unary_unary("/conformance.Catalog/Plain", None, pb.Answer.FromString)(request).text
 
-    return catalog(lambda *_: pb.Answer(text=str(next(loads)))), policies, call
+    def handler(*_):
+        return pb.Answer(text=str(next(loads)))
+
+    async def async_handler(*_):
+        return handler()
+
+    return catalog(async_handler if is_async else handler), policies, call
 
 
 @WAYS
@@ -145,13 +151,15 @@ def test_the_interceptor(node, namespace, options):
 
 
 @WAYS
-async def test_handlers_in_threads_of_an_async_server(node, namespace, options):
-    handlers, policies, call = served(namespace)
+@pytest.mark.parametrize("is_async", [False, True], ids=["threads", "tasks"])
+async def test_the_interceptor_of_an_async_server(node, namespace, options, is_async):
+    handlers, policies, call = served(namespace, is_async)
     async with Client(node, timeout=10, **options) as cache:
         interceptor = AsyncCacheInterceptor(cache, pb, policies=policies)
         server = grpc.aio.server(None, handlers, [interceptor])
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
-        assert await asyncio.to_thread(until_local, interceptor._threads._client, lambda: call(port)) == "0"
+        client = cache if is_async else interceptor._threads._client
+        assert await asyncio.to_thread(until_local, client, lambda: call(port)) == "0"
         await server.stop(0)
         await interceptor.close()
