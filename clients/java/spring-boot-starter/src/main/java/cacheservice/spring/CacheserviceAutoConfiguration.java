@@ -164,6 +164,8 @@ public final class CacheserviceAutoConfiguration {
   }
 
   private static final class CacheMeters extends CacheMeterBinder<CacheserviceCache> {
+    private static final String REMOVALS = "cache.removals";
+
     CacheMeters(CacheserviceCache cache, Tags tags) {
       super(cache, cache.getName(), tags);
     }
@@ -174,11 +176,11 @@ public final class CacheserviceAutoConfiguration {
     @Override protected Long missCount() { return getCache().misses.sum(); }
     @Override protected long putCount() { return getCache().puts.sum(); }
 
+    /** Prometheus allows one type for a name. Redis's caches count their removals, but JCache's have a gauge. */
     @Override
     protected void bindImplementationSpecificMetrics(MeterRegistry registry) {
-      FunctionCounter.builder("cache.removals", getCache(), cache -> cache.removals.sum())
-          .tags(getTagsWithCacheName())
-          .register(registry);
+      if (registry.find(REMOVALS).gauge() != null) registry.gauge(REMOVALS, getTagsWithCacheName(), getCache().removals);
+      else registry.more().counter(REMOVALS, getTagsWithCacheName(), getCache().removals);
     }
   }
 

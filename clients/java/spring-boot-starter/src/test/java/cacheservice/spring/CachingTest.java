@@ -452,4 +452,13 @@ class CachingTest {
     assertThat(registry.get("cache.puts").tags("name", "late", "cache.manager", "cacheManager").functionCounter().count()).isEqualTo(1);
     assertThat(registry.get("cache.removals").tags("cache", "late").functionCounter().count()).isEqualTo(1);
   }
+
+  @Test
+  void removalsAreAGaugeBesideThoseOfJCache() {
+    var registry = new SimpleMeterRegistry();
+    registry.gauge("cache.removals", 0);
+    first.getBean(MeterBinder.class).bindTo(registry);
+    cache("gauged").evict(id);
+    assertThat(registry.get("cache.removals").tags("cache", "gauged").gauge().value()).isEqualTo(1);
+  }
 }
