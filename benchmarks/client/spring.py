@@ -8,7 +8,8 @@ waits a second for one fails. The cached query takes 250 ms, so the database ser
 
 For the queries, 60 callers ask at once for a value that has expired. In the cold start, users read 160
 different products a second, and need 20 other queries, which have no cache. For the latency, one thread
-calls the cached method, and the sides take turns.
+calls the cached method, and the sides take turns. The rows with `near_cache = true` read one record, and a
+list of 100 records that takes 20 kB.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ READS_PER_OTHER_QUERY = 8
 MAX_CONCURRENT_LOADS = 16
 HITS = 2_000
 WARM_UP_HITS = 20_000
+HIT_ROWS = {"plain": "a hit", "popular": "near_cache: a record", "page": "near_cache: a list"}
+"""By method of the service."""
 PRODUCTS = count(1)
 
 
@@ -102,6 +105,11 @@ async def cold_start(side: Sequence[str], seconds: float) -> list[float]:
     return [100 * sum(each != 200 for each in kind) / len(kind) for kind in statuses]
 
 
+def summary(figures: list[float]) -> str:
+    digits = 1 if median(figures) < 10 and any(each % 1 for each in figures) else 0
+    return f"{median(figures):.{digits}f} ({min(figures):.{digits}f} to {max(figures):.{digits}f})"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -112,7 +120,9 @@ def main() -> None:
     with ExitStack() as stack:
         class_path = build(stack.enter_context(TemporaryDirectory()))
         database = stack.enter_context(Postgres())
-        [node] = stack.enter_context(ProcessCluster(1, max_concurrent_loads=MAX_CONCURRENT_LOADS)).addresses
+        exact = {"popular": {"near_cache": True}}
+        cluster = ProcessCluster(1, max_concurrent_loads=MAX_CONCURRENT_LOADS, namespaces=exact)
+        [node] = stack.enter_context(cluster).addresses
         valkey = stack.enter_context(servers.redis(name="valkey-server"))
         ours = stack.enter_context(SyncClient(node))
         theirs = stack.enter_context(redis.Redis.from_url(f"redis://{valkey}"))
@@ -124,8 +134,9 @@ def main() -> None:
             )
         ]
         for side in sides:
-            ask(side[0], f"/hits/{WARM_UP_HITS}")
-            ask(side[1], f"/hits/{HITS}")
+            for method in HIT_ROWS:
+                ask(side[0], f"/hits/{method}/{WARM_UP_HITS}")
+            ask(side[1], f"/hits/plain/{HITS}")
             asyncio.run(cold_start(side, 2))
 
         rows: dict[str, list[list[float]]] = {}
@@ -146,14 +157,15 @@ def main() -> None:
                 others, reads = asyncio.run(cold_start(side, options.seconds))
                 note("cold start: other queries that fail, %", side, others)
                 note("cold start: reads that fail, %", side, reads)
-        for number in range(3 * options.rounds):
-            for side in sides[:: -1 if number % 2 else 1]:
-                middle, tail = ask(side[0], f"/hits/{HITS}")
-                note("median of a hit, µs", side, middle)
-                note("p99 of a hit, µs", side, tail)
+        for method, row in HIT_ROWS.items():
+            for number in range(3 * options.rounds):
+                for side in sides[:: -1 if number % 2 else 1]:
+                    middle, tail = ask(side[0], f"/hits/{method}/{HITS}")
+                    note(f"{row}, median, µs", side, middle)
+                    note(f"{row}, p99, µs", side, tail)
         print_header("Medians of the rounds, with their range", "", "the starter", "RedisCacheManager")
         for name, both in rows.items():
-            print_row(name, *(f"{median(each):.0f} ({min(each):.0f} to {max(each):.0f})" for each in both))
+            print_row(name, *(summary(each) for each in both))
 
 
 if __name__ == "__main__":

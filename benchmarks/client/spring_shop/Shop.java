@@ -2,7 +2,10 @@ package shop;
 
 import java.io.Serializable;
 import java.util.Arrays;
+import java.util.List;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.stream.Collectors;
+import java.util.stream.LongStream;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.cache.annotation.Cacheable;
@@ -33,12 +36,28 @@ public class Shop {
     public Product plain(long id) {
       QUERIES.incrementAndGet();
       database.execute("SELECT pg_sleep(0.25)");
-      return new Product(id, "Teapot", "It holds a litre. ".repeat(10), 2500);
+      return teapot(id);
     }
 
     @Cacheable(cacheNames = "products", sync = true)
     public Product sync(long id) {
       return plain(id);
+    }
+
+    /** This cache's namespace has near_cache = true. A record is immutable, so its callers share it. */
+    @Cacheable("popular")
+    public Product popular(long id) {
+      return teapot(id);
+    }
+
+    /** A list is not, so each caller decodes its own. */
+    @Cacheable("popular")
+    public List<Product> page(String name) {
+      return LongStream.range(0, 100).mapToObj(Catalog::teapot).collect(Collectors.toList());
+    }
+
+    private static Product teapot(long id) {
+      return new Product(id, "Teapot", "It holds a litre. ".repeat(10), 2500);
     }
   }
 
@@ -65,12 +84,18 @@ public class Shop {
     }
 
     /** Returns the median and the p99 of sequential calls, in microseconds. */
-    @GetMapping("/hits/{calls}")
-    double[] hits(@PathVariable int calls) {
+    @GetMapping("/hits/{method}/{calls}")
+    double[] hits(@PathVariable String method, @PathVariable int calls) {
+      Runnable call = switch (method) {
+        case "plain" -> () -> catalog.plain(0);
+        case "popular" -> () -> catalog.popular(0);
+        case "page" -> () -> catalog.page("first");
+        default -> throw new IllegalArgumentException(method);
+      };
       long[] nanos = new long[calls];
       for (int i = 0; i < calls; i++) {
         long start = System.nanoTime();
-        catalog.plain(0);
+        call.run();
         nanos[i] = System.nanoTime() - start;
       }
       Arrays.sort(nanos);
