@@ -18,8 +18,8 @@ from benchmarks.client.near import holders, reads
 from benchmarks.harness.unavailable import BenchmarkImpossible
 
 PARTS = ("reads", "holders", "hits")
-HITS: tuple[tuple[str, ...], ...] = ()
-"""The benchmarks of other languages, with their arguments."""
+HITS = ("spring", "go", "typescript", "grpc_responses")
+"""The benchmarks that have rows with a near cache."""
 
 
 def main() -> None:
@@ -41,7 +41,7 @@ def main() -> None:
     if "holders" in options.parts:
         holders.run(options.holders, 6 * options.seconds)
     for benchmark in HITS if "hits" in options.parts else ():
-        subprocess.run([sys.executable, "-m", "benchmarks", *benchmark], check=True)
+        subprocess.run([sys.executable, "-m", "benchmarks", benchmark, "--only", "near"], check=True)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """A Spring Boot service with our starter, beside the same service with RedisCacheManager on Valkey.
 
-    python -m benchmarks spring [--rounds 3] [--seconds 8]
+    python -m benchmarks spring [--rounds 3] [--seconds 8] [--only near]
 
 Maven and a JDK must be on the PATH; the starter is installed into the local Maven repository. Each side has
 two processes, and one node or one Valkey. A process has ten connections to PostgreSQL, and a query that
@@ -116,6 +116,7 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=8, help="the length of a cold start")
+    parser.add_argument("--only", choices=("near",), help="time only the hits")
     options = parser.parse_args()
     with ExitStack() as stack:
         class_path = build(stack.enter_context(TemporaryDirectory()))
@@ -144,7 +145,7 @@ def main() -> None:
         def note(name: str, side: list[str], figure: float) -> None:
             rows.setdefault(name, [[], []])[sides.index(side)].append(figure)
 
-        for number in range(options.rounds):
+        for number in range(0 if options.only else options.rounds):
             for side in sides[:: -1 if number % 2 else 1]:
                 for method in ("plain", "sync"):
                     product = next(PRODUCTS)

@@ -9,13 +9,13 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack
 from itertools import count
+from threading import Event
 from typing import Any
 
 import pytest
 import pytest_asyncio
 
 from cacheservice import Client, SyncClient
-from cacheservice.driver.v1.driver_pb2 import ReleaseLeaseRequest
 from cacheservice.errors import DeadlineExceeded, OriginBusy, OutcomeUnknown, Overloaded
 from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.node.loading.origins import NodeOrigin
@@ -150,25 +150,37 @@ async def test_a_caller_that_is_queued_asks_once_a_second(
 
 
 async def test_a_thread_does_not_join_a_backed_up_queue_unless_it_asks_to(raw: Client) -> None:
-    """Only Python has a blocking client. The runner's own calls are those of a stub."""
-    token = await take_lease(raw, key := new_key("users"))
-    async for _ in polling():
-        if (await ask_for_lease(raw, new_key("orders"))).load_failure.queue_stands:
-            break
+    """Only Python has a blocking client. It holds the permit itself, so it cannot overtake the queue."""
+    has_begun, may_end = Event(), Event()
+
+    def hold_permit(_: str) -> bytes:
+        has_begun.set()
+        may_end.wait()
+        return b"1"
+
     with SyncClient(raw.nodes.targets, timeout=WAIT_SECONDS) as client:
 
-        async def call(**options: Any) -> bytes | None:
-            return await asyncio.to_thread(client.get_or_load, new_key("users"), lambda _: b"1", **options)
+        async def call(loader: Any = lambda _: b"1", **options: Any) -> bytes | None:
+            return await asyncio.to_thread(client.get_or_load, new_key("users"), loader, **options)
 
-        job = asyncio.create_task(call(wait=WAIT_SECONDS))
-        task = asyncio.create_task(raw.get_or_load(new_key("users"), lambda _: asyncio.sleep(0, b"1")))
-        with pytest.raises(OriginBusy):
-            await call()
-        await raw.nodes.at(raw.nodes.targets[0]).driver.ReleaseLease(
-            ReleaseLeaseRequest(key=key, lease_token=token)
-        )
-        assert await job == await task == b"1"
+        holder = asyncio.create_task(call(hold_permit))
+        try:
+            assert await asyncio.to_thread(has_begun.wait, WAIT_SECONDS)
+            job = asyncio.create_task(call(wait=WAIT_SECONDS))
+            task = asyncio.create_task(raw.get_or_load(new_key("users"), lambda _: asyncio.sleep(0, b"1")))
+            await asyncio.to_thread(client.call, until_the_queue_stands)
+            with pytest.raises(OriginBusy):
+                await call()
+        finally:
+            may_end.set()
+        assert await holder == await job == await task == b"1"
         await asyncio.to_thread(client.close)
+
+
+async def until_the_queue_stands(client: Client) -> None:
+    async for _ in polling():
+        if (await ask_for_lease(client, new_key("orders"))).load_failure.queue_stands:
+            break
 
 
 async def test_a_batch_is_one_load(raw: Client) -> None:
