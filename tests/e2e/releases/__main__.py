@@ -31,5 +31,7 @@ with (
                 backup = ["-m", "cacheservice", "backup", "backup", "--target", cluster.addresses[0]]
                 subprocess.run([sys.executable, *backup], cwd=folder, check=True)
                 cluster.kill()
+            else:
+                assert cluster.stop() == [0]
     for part in ("backup", "crashed", "stopped"):
         archive.add(folder / part, part, filter=anonymous)
