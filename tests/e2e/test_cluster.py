@@ -338,7 +338,7 @@ def test_commands_read_and_write_entries_of_a_cluster(shared_cluster: ProcessClu
         (["incr", "k", "99999999999999999999"], 1, "delta"),
         (["set", "k", "v", "--if-version", "-1"], 1, "if_version"),
         (["get", b"\xff".decode(errors="surrogateescape")], 1, "UTF-8"),
-        (["simulate", "--trace", __file__, "--max-entries", "5"], 1, "line 1"),
+        (["simulate", "--trace", __file__, "--max-entries", "5"], 1, "has none of the formats"),
     ],
 )
 @pytest.mark.usefixtures("patient_connections")

@@ -19,11 +19,10 @@ def test_a_changed_row_is_seen_and_hits_cause_no_query(tool: Callable[[str], str
     command = [sys.executable, str(EXAMPLE / "demo.py")]
     done = subprocess.run(command, env=environment() | path, capture_output=True, text=True, check=True)
     assert re.findall(r"\[database\] (\w+)", done.stderr) == ["SELECT", "UPDATE", "SELECT"]
-    assert re.findall(r'cacheservice; (\S+)  "name": "(\w+)"', done.stdout) == [
-        *[("fwd=miss", "Teapot"), ("hit", "Teapot")],
-        ("hit", "Teapot"),
-        ("fwd=miss", "Kettle"),
-    ]
+    first, *others, hit, changed = re.findall(r'cacheservice; (.+)  "name": "(\w+)"', done.stdout)
+    assert (first, hit, changed) == (("fwd=miss", "Teapot"), ("hit", "Teapot"), ("fwd=miss", "Kettle"))
+    assert others
+    assert set(others) <= {("fwd=miss; collapsed", "Teapot"), ("hit", "Teapot")}
 
 
 def test_the_first_samples_of_the_documents_are_the_examples() -> None:

@@ -12,7 +12,7 @@ from uuid import UUID
 from dogpile.cache import make_region
 from fastapi import Depends, FastAPI
 
-from cacheservice import Client, JsonCodec, NearCache, PydanticCodec, SyncClient, Tls
+from cacheservice import Client, JsonCodec, NearCache, PydanticCodec, SyncClient, Tenants, Tls
 from cacheservice.client import (
     CollectionWrite,
     Incremented,
@@ -105,6 +105,10 @@ async def with_types(cache: Client, blocking: SyncClient) -> None:
     assert_type(cache.with_codec(PydanticCodec(User)), Client[User])
     assert_type(blocking.typed(User).list("a").range(), list[User])
     assert_type(blocking.with_codec(PydanticCodec(User)).get("a"), User | None)
+    assert_type(cache.typed(User).with_tenants(Tenants(lambda: "acme")), Client[User])
+    assert_type(blocking.typed(User).with_tenants(Tenants(lambda: "acme")), SyncClient[User])
+    assert_type(await cache.invalidate_tenant("acme"), Invalidated)
+    assert_type(cache.near_cache_stats.hits, int)
     await cache.typed(User).set("a", b"Ada")  # type: ignore[arg-type]
     blocking.typed(User).set("a", b"Ada")  # type: ignore[arg-type]
 

@@ -56,7 +56,7 @@ UNSUPPORTED = {
     "symfony_tags": "assert($cache->save(",
 }
 """Programs that fail, with a text from their output or from an error reply. The guide explains each."""
-PROBES = re.compile(r"(?i)NOSCRIPT|ERR unknown \w+ '(maint_notifications|cluster)'|CROSSSLOT.* 'test1' ")
+PROBES = re.compile(r"(?i)NOSCRIPT|ERR .*unknown \w+ '(maint_notifications|cluster)'|CROSSSLOT.* 'test1' ")
 """Errors that clients expect. With the last, Redisson finds out whether its scripts need hash tags."""
 
 pytestmark = pytest.mark.timeout(900)
