@@ -1,8 +1,10 @@
-"""What programs see of our types: `make types` checks typed_program.py, which uses every public method."""
+"""What programs see of our types: typed_program.py uses every public method."""
 
 from __future__ import annotations
 
 import ast
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -47,6 +49,13 @@ def test_the_program_uses_every_public_method() -> None:
         # What a framework's class has, and ours does not change, is the framework's.
         own = {name for name in vars(kind) if not name.startswith("_")}
         assert own - used - INTERNAL == set(), kind
+
+
+def test_the_program_gets_the_types_that_it_asserts(tmp_path):
+    pytest.importorskip("mypy")
+    command = [sys.executable, "-m", "mypy", "--cache-dir", tmp_path, "--follow-imports", "silent", PROGRAM]
+    checked = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True)
+    assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
 def test_the_package_declares_that_it_has_types() -> None:

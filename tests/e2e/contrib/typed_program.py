@@ -1,4 +1,4 @@
-"""Uses every public method of the clients and of the adapters, for `make types`. It is never run."""
+"""Uses every public method of the clients and of the adapters, for test_types.py. It is never run."""
 
 from __future__ import annotations
 
