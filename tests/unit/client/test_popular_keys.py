@@ -105,9 +105,10 @@ async def test_a_copy_ends_in_time_for_an_early_refresh(zones: Zones, is_batch: 
     await zones.until_served(await zones.reader(is_batch, 2, **NEAR), 1, NO_NODE)
     shard = node_of(zones.cluster.servers["n1"]).shard
     now = shard.clock.now_ms()
-    copy = read_copy(shard, Get(KEY), False, now)
+    policy = shard.namespaces.of(KEY)
+    copy = read_copy(shard, Get(KEY), policy, now)
     assert copy.keep_ms == pytest.approx(copy.result.ttl_ms - REFRESH_LOADS * 1_000, abs=100)
-    assert read_copy(shard, Get(KEY), False, now + copy.keep_ms) is None
+    assert read_copy(shard, Get(KEY), policy, now + copy.keep_ms) is None
 
 
 def first_time(first: object, later: object) -> Callable[..., object]:

@@ -12,14 +12,11 @@ import httpx
 import pytest
 from dogpile.cache.exception import ValidationError
 from fastapi import Depends, FastAPI, Header
-from sqlalchemy import create_engine
-from sqlalchemy.orm import Session
 
 from cacheservice import Client, SyncClient
 from cacheservice.contrib.dogpile import CacheServiceBackend
 from cacheservice.contrib.fastapi import ResponseCache
 from cacheservice.contrib.grpc import AsyncCacheInterceptor, CacheInterceptor
-from cacheservice.contrib.sqlalchemy import SessionCache
 from cacheservice.errors import InvalidArgument
 from clients.conformance.responses import catalog_pb2 as pb
 from clients.conformance.responses.python_server import catalog
@@ -86,6 +83,12 @@ async def test_fastapi_takes_the_tenant_from_a_dependency(node: str) -> None:
 
 
 def test_sqlalchemy_removes_for_the_tenant_that_asked(node: str) -> None:
+    pytest.importorskip("sqlalchemy")
+    from sqlalchemy import create_engine
+    from sqlalchemy.orm import Session
+
+    from cacheservice.contrib.sqlalchemy import SessionCache
+
     key = f"row:{secrets.token_hex(4)}"
     with SyncClient(node, timeout=10) as plain, Session(create_engine("sqlite://")) as session:
         view = plain.with_tenants(TENANTS)
