@@ -7,8 +7,9 @@ if __name__ == "__main__":
     start = NodeServer.start
 
     async def start_without_waits(server):
-        await start(server)
+        address = await start(server)
         server._node.near_caches.is_on = False
+        return address
 
     NodeServer.start = start_without_waits
     main()
