@@ -134,6 +134,19 @@ async def test_only_keys_that_are_read_again_and_covered_get_a_copy(client, raw)
     assert (await client("near_cache"))["copies"] == 1
 
 
+async def test_a_client_asks_for_many_copies_only_while_they_are_read(client, raw):
+    pages = [[new_key() for _ in range(500)] for _ in range(6)]
+    await until_local(client, "get_many", keys=[new_key() for _ in range(30)])
+    for keys in pages:
+        await raw.set_many(dict.fromkeys(keys, b"1"))
+        for _ in range(2):
+            await client("get_many", keys=keys)
+    stats = await client("near_cache")
+    assert stats["copies"] <= 1_000 + stats["hits"] + 3_030 / 32 < 3_000
+    await until_local(client, "get_many", keys=pages[0])
+    await until_local(client, "get_many", keys=pages[-1])
+
+
 async def test_a_client_can_decline_copies(adapter, cluster, raw):
     await raw.set(key := new_key(), b"1")
     async with adapter.opened(cluster.addresses[0], near_cache=False) as client:

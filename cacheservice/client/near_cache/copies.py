@@ -136,7 +136,8 @@ class Copies:
         self._order: LRUCache[str, Copy] = LRUCache(inf)
         self._used: deque[Copy] = deque()
         """The copies with uncounted reads."""
-        self._hits = 0
+        self.counted_hits = 0
+        """The hits that `count_uses` has added up."""
         self._size = _Size()
         self._sharing = _sharing if max_bytes is None else WeakValueDictionary[int, _Size]()
         self._sharing[id(self._size)] = self._size
@@ -145,7 +146,7 @@ class Copies:
         return len(self._by_key)
 
     def stats(self) -> NearCacheStats:
-        hits = self._hits + sum([max(0, copy.uncounted) for copy in set(self._used.copy())])
+        hits = self.counted_hits + sum([max(0, copy.uncounted) for copy in set(self._used.copy())])
         return NearCacheStats(hits, len(self._by_key), self._size.bytes)
 
     def observe(self, on_hit: Callable[[], None], on_resize: Callable[[int], None]) -> None:
@@ -224,7 +225,7 @@ class Copies:
         if reads > 0:
             copy.uncounted = 0
             copy.reads += reads
-            self._hits += reads
+            self.counted_hits += reads
             copy.lease.count(copy.key, reads, copy.is_missing)
             self._order.get(copy.key)
 

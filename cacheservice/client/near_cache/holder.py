@@ -13,7 +13,7 @@ from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.near_cache.copies import Copies
 from cacheservice.client.near_cache.option import NearCacheOption, cached_prefixes
-from cacheservice.client.near_cache.popularity import ReadCounts
+from cacheservice.client.near_cache.popularity import Allowance, ReadCounts
 from cacheservice.client.near_cache.stream import HoldStream, StreamLease, Wanted
 from cacheservice.client.tenants import has_prefix
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed
@@ -52,6 +52,7 @@ class Holder:
         """Whether any key is covered, or has been."""
         self._patience = min(MAX_WAIT_SECONDS, timeout / 10)
         self._counts = ReadCounts()
+        self._allowance = Allowance()
         self._streams: dict[str, HoldStream] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -97,7 +98,8 @@ class Holder:
                     if lease.stream.is_ready(self._patience):
                         plan.setdefault(lease.stream.address, [])
                     continue
-            if self._counts.is_repeated(read.key, read.name) and placement is not None:
+            is_repeated = self._counts.is_repeated(read.key, read.name)
+            if is_repeated and placement is not None and self._allowance.take(copies.counted_hits):
                 address = placement.owners(read.key)[0]
                 stream = self._streams.get(address)
                 if stream is None or stream.is_ready(self._patience):

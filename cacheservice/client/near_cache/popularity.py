@@ -8,6 +8,22 @@ GENERATION: Final = 8_192
 """The counts are kept in two generations of so many reads."""
 ORDINARY_READS: Final = 32
 """Number of reads that ask for no copy after one has been refused, or recalled before it had paid."""
+FIRST_ALLOWANCE: Final = 1_000
+MAX_ALLOWANCE: Final = 10_000
+
+
+class Allowance:
+    """Limits the copies that are asked for: each hit pays for one, and so do ORDINARY_READS that want one."""
+
+    def __init__(self) -> None:
+        self._copies = float(FIRST_ALLOWANCE)
+        self._hits = 0
+
+    def take(self, hits: int) -> bool:
+        """Returns whether a read may ask for a copy. `hits` is their total so far."""
+        copies = min(MAX_ALLOWANCE, self._copies + hits - self._hits + 1 / ORDINARY_READS)
+        self._copies, self._hits = copies - 1 if copies >= 1 else copies, hits
+        return copies >= 1
 
 
 class ReadCounts:

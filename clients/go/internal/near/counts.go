@@ -5,7 +5,26 @@ import "hash/maphash"
 const (
 	generation    = 8_192 // The counts are kept in two generations of so many keys.
 	ordinaryReads = 32    // That ask for no copy after one was refused, or recalled before it had paid.
+
+	firstAllowance = 1_000
+	maxAllowance   = 10_000
 )
+
+// allowance limits the copies that are asked for: each hit pays for one, and so do ordinaryReads that want one.
+type allowance struct {
+	copies float64
+	hits   int64
+}
+
+// take reports whether a read may ask for a copy. It gets the total of the hits so far.
+func (a *allowance) take(hits int64) bool {
+	a.copies, a.hits = min(maxAllowance, a.copies+float64(hits-a.hits)+1.0/ordinaryReads), hits
+	if a.copies < 1 {
+		return false
+	}
+	a.copies--
+	return true
+}
 
 // counts decides which reads ask for a copy: those that are repeated, unless their copies have not paid.
 type counts struct {

@@ -45,11 +45,12 @@ type Cache struct {
 	exact  atomic.Pointer[pb.KeySet]
 	copies sync.Map // From string to *Copy. It is changed only under the mutex.
 
-	*pool    // Its mutex also guards the fields below, and the streams. It is never held during I/O or a callback.
-	streams  map[Node]*stream
-	counts   counts
-	stats    Stats // Without the uncounted reads.
-	isClosed bool
+	*pool     // Its mutex also guards the fields below, and the streams. It is never held during I/O or a callback.
+	streams   map[Node]*stream
+	counts    counts
+	allowance allowance
+	stats     Stats // Without the uncounted reads.
+	isClosed  bool
 }
 
 // Stats is the state of a [Cache].
@@ -60,7 +61,7 @@ type Stats struct {
 
 // New returns an empty cache, which does nothing until a covered key is read again.
 func New(config Config) *Cache {
-	c := &Cache{config: config, pool: processPool, streams: map[Node]*stream{}, counts: newCounts()}
+	c := &Cache{config: config, pool: processPool, streams: map[Node]*stream{}, counts: newCounts(), allowance: allowance{copies: firstAllowance}}
 	if config.MaxBytes > 0 {
 		c.pool = &pool{maxBytes: config.MaxBytes}
 	}
@@ -204,7 +205,7 @@ func (c *Cache) ask(key string, mayLoad bool, patience time.Duration) *request {
 		}
 		return held.stream.renew(held.kind)
 	}
-	if c.isClosed || !c.counts.isRepeated(key) {
+	if c.isClosed || !c.counts.isRepeated(key) || !c.allowance.take(c.stats.Hits) {
 		return nil
 	}
 	node := c.config.Primary(key)

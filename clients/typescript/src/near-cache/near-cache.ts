@@ -10,7 +10,7 @@ import type { NearCacheOptions } from "../options.js";
 import { callerKey } from "../tenants.js";
 import { Copies, type Copy } from "./copies.js";
 import { observe, type NearCacheStats } from "./metrics.js";
-import { ReadCounts } from "./popularity.js";
+import { Allowance, ReadCounts } from "./popularity.js";
 import { HoldStream, type Holder } from "./stream.js";
 import { clearTimeout, REAL_CLOCKS, setTimeout, TimeSlice } from "./time.js";
 
@@ -39,6 +39,7 @@ export class NearCache implements Holder {
   readonly copies: Copies;
   readonly counts = new ReadCounts();
   readonly patienceMs: number;
+  readonly #allowance = new Allowance();
   readonly #prefixes: string[];
   readonly #streams = new Map<Connection, Opened>();
   readonly #slice = new TimeSlice();
@@ -142,7 +143,7 @@ export class NearCache implements Holder {
 
   #fetch(key: string, mayLoad: boolean, now: number): Promise<void> | undefined {
     const connection = this.counts.isRepeated(key) ? this.cluster.primary(key) : undefined;
-    if (!connection?.isHealthy(now)) return undefined;
+    if (!connection?.isHealthy(now) || !this.#allowance.take(this.#hits)) return undefined;
     const opened = this.#streams.get(connection);
     if (opened && now < opened.retryAt) return opened.stream.fetch(key, mayLoad, now);
     this.#streams.set(connection, this.#open(connection));

@@ -2,6 +2,23 @@
 const GENERATION = 8192;
 /** The reads that ask for no copy after one has been refused, or recalled before it had paid. */
 const ORDINARY_READS = 32;
+const FIRST_ALLOWANCE = 1000;
+const MAX_ALLOWANCE = 10_000;
+
+/** Limits the copies that are asked for: each hit pays for one, and so do `ORDINARY_READS` that want one. */
+export class Allowance {
+  #copies = FIRST_ALLOWANCE;
+  #hits = 0;
+
+  /** Returns whether a read may ask for a copy. `hits` is their total so far. */
+  take(hits: number): boolean {
+    this.#copies = Math.min(MAX_ALLOWANCE, this.#copies + hits - this.#hits + 1 / ORDINARY_READS);
+    this.#hits = hits;
+    if (this.#copies < 1) return false;
+    this.#copies--;
+    return true;
+  }
+}
 
 /** Decides which reads ask for a copy: those that are repeated, unless their copies have not paid. */
 export class ReadCounts {

@@ -33,6 +33,7 @@ public final class Holder {
   final ReadCounts counts = new ReadCounts();
   final Clocks clocks;
   final ScheduledExecutorService timer;
+  private final Allowance allowance = new Allowance();
   private final NearCache option;
   private final Function<String, Node> primaryOf;
   private final Executor executor;
@@ -112,7 +113,7 @@ public final class Holder {
 
   private Lease leaseForCopy(String key) {
     var node = counts.isRepeated(key) && !key.isEmpty() && key.length() <= MAX_KEY_LENGTH ? primaryOf.apply(key) : null;
-    if (node == null) return null;
+    if (node == null || !allowance.take(copies.hits.sum())) return null;
     var stream = streams.get(node);
     if (stream != null && !stream.isDueForRetry()) return isExact(key) ? stream.exact : stream.inexact;
     open(node, stream);

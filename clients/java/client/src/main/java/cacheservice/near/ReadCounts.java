@@ -7,7 +7,8 @@ import java.util.concurrent.ThreadLocalRandom;
  * table of counts by the keys' hashes. Threads share it without a lock, since a race costs only a count.
  */
 final class ReadCounts {
-  private static final int SET_BITS = 11, WAYS = 8, ORDINARY_READS = 32;
+  static final int ORDINARY_READS = 32;
+  private static final int SET_BITS = 11, WAYS = 8;
 
   /** Each has a count in its lowest byte, and the rest of a hash above it. */
   private final int[] slots = new int[WAYS << SET_BITS];
