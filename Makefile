@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 install = { ! $(BIN)/pip config list | grep -q index && $(BIN)/uv pip install --quiet --python $(BIN)/python $(1); } || $(PIP) $(1)
 # In a variable, because `call` would split it at the comma.
 TO_RUN := '.[server,lua]'
-RESOLVE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-emit-index-url
+RESOLVE = $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.14 --no-emit-index-url
 LOCK = $(RESOLVE) --generate-hashes --no-annotate --custom-compile-command "make lock"
 # Locks the project's dependencies with the extra `server`, and the extras $(2).
 lock = $(LOCK) $(addprefix --extra ,server $(2)) pyproject.toml --constraint build/versions.txt --output-file $(1)
@@ -88,7 +88,7 @@ soak: $(VENV)/dev .tools/done ## Run applications on the recommended Helm values
 recipes: $(VENV)/dev # Generate, build and run the stubs in clients/stubs (see docs/guides/other-languages.md for what they need)
 	SOAK=1 $(PYTEST) 0 tests/e2e/test_recipes.py
 fuzz: $(VENV)/test # Feed the parsers with random bytes (ten minutes; SECONDS=60 for less)
-	$(PIP) atheris==3.0.0 && $(BIN)/python -m tests.fuzz $(or $(SECONDS),600)
+	$(PIP) atheris==3.1.0 && $(BIN)/python -m tests.fuzz $(or $(SECONDS),600)
 lint: $(VENV)/test # Check style and the proto files
 	$(BIN)/ruff check && $(BIN)/ruff format --check && $(BIN)/buf lint
 types: $(VENV)/dev # Check types
@@ -136,9 +136,9 @@ clean: ## Remove everything that these targets have made
 	rm -rf .venv .venv-proto .tools build .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
 
 $(VENV)/made:
-	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("cacheservice needs Python 3.11 or later, but %s is %s. Name another one: make run PYTHON=python3.13" % (sys.executable, sys.version.split()[0]))'
+	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 14) or sys.exit("cacheservice needs Python 3.14 or later, but %s is %s. Name another one: make run PYTHON=python3.15" % (sys.executable, sys.version.split()[0]))'
 	$(PYTHON) -m venv $(VENV) || { rm -rf $(VENV); exit 1; }
-	$(PIP) uv==0.13.15; touch $@
+	$(PIP) uv==0.14.1; touch $@
 $(VENV)/run: $(VENV)/made pyproject.toml
 	@echo "Installing into $(VENV)" && { $(call install,--editable $(TO_RUN)); } && touch $@
 $(addprefix $(VENV)/,test dev docs benchmark): $(VENV)/%: $(VENV)/made requirements/%.txt pyproject.toml

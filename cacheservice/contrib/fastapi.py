@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+from annotationlib import Format
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import cache, partial, wraps
 from inspect import (
@@ -328,12 +328,7 @@ def _with_dependencies(endpoint: Callable[..., Any]) -> Signature:
         # Older versions of FastAPI would look for the names in annotations in this module.
         original = signature(endpoint, eval_str=True)
     except NameError:
-        if sys.version_info >= (3, 14):
-            from annotationlib import Format
-
-            original = signature(endpoint, annotation_format=Format.FORWARDREF)
-        else:
-            original = signature(endpoint)
+        original = signature(endpoint, annotation_format=Format.FORWARDREF)
     added = Parameter(
         _DEPENDENCIES, Parameter.KEYWORD_ONLY, default=fastapi.Depends(_response_of_dependencies)
     )

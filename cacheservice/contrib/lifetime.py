@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import gc
 import sys
-import threading
-from itertools import chain, starmap
-from operator import attrgetter
+from traceback import walk_stack
 from types import FrameType
 from typing import Final
 
@@ -30,7 +27,6 @@ RQ is missing, because each of its jobs has a process that ends with it.
 """
 
 _is_declared = False
-_walking: Final = threading.RLock()
 
 
 def declare_long_lived() -> None:
@@ -47,21 +43,4 @@ def is_long_lived() -> bool:
 
 
 def _all_frames() -> list[FrameType]:
-    """Returns the frames of all threads. Python 3.11 can crash if a thread runs while its stack is walked.
-
-    So the walk is a single call that runs no bytecode, during which the collector calls no finalizer.
-    """
-    frames = [sys._getframe()]  # noqa: SLF001
-    tops = chain.from_iterable(map(dict.values, starmap(sys._current_frames, [()])))  # noqa: SLF001
-    callers = filter(None, map(attrgetter("f_back"), frames))  # It also visits those that are appended.
-    is_locked = _walking.acquire(timeout=1)  # A fork may have left it locked.
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        frames.extend(chain(tops, callers))
-    finally:
-        if was_enabled:
-            gc.enable()
-        if is_locked:
-            _walking.release()
-    return frames
+    return [frame for top in sys._current_frames().values() for frame, _ in walk_stack(top)]  # noqa: SLF001

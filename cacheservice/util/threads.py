@@ -14,7 +14,7 @@ def try_start_thread(
 ) -> threading.Thread | None:
     """Runs `work` in a daemon thread. Returns None if Python starts none, so that the caller has to do it.
 
-    Python 3.12 refuses threads in `atexit` handlers. No version runs them while it destroys the modules.
+    Python runs none while it destroys the modules, and the system may have none left.
     uWSGI's master gets one only with `in_master`, by which the caller undertakes to end it before the fork.
     """
     if sys.is_finalizing() or (uwsgi.is_master() and not in_master):

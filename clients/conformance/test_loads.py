@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import sys
 from itertools import product
 
 import pytest
@@ -157,11 +156,8 @@ async def test_a_cancelled_callers_loader_is_stopped_and_a_waiter_runs_its_own(
     assert await asyncio.wait_for(client.stops.get(), WAIT_SECONDS) == first.id
     await client("loaded", call=first.id, **late)
     assert await client.next_load() == second.id
-    if client.language == "python" and "value" in late and sys.version_info < (3, 13):
-        assert await first == 1  # These versions cannot tell that from a TaskGroup's handled error.
-    else:
-        with pytest.raises(CallError, match="CANCELLED"):
-            await first
+    with pytest.raises(CallError, match="CANCELLED"):
+        await first
     await client("loaded", call=second.id, value=2)
     assert await second == 2
     await until_stored(raw, key, "HIT", b"2")

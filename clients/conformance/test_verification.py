@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 import zlib
 from collections.abc import AsyncIterator
 from itertools import count
@@ -152,7 +151,7 @@ async def test_a_cancelled_verification_is_stopped(client: Adapter, raw: Client,
     await client("cancel", call=call.id)
     assert await asyncio.wait_for(client.stops.get(), WAIT_SECONDS) == call.id
     await client("loaded", call=call.id, value=2)
-    if client.language == "python" and sys.version_info >= (3, 13):
+    if client.language == "python":
         with pytest.raises(CallError, match="CANCELLED"):  # A task must not swallow its cancellation.
             await call
     else:

@@ -19,7 +19,7 @@ from cacheservice.testing import LocalCluster
 pytestmark = pytest.mark.soak
 
 ROOT = Path(__file__).resolve().parents[2]
-PROJECT = '[project]\nname = "shop"\nversion = "1"\nrequires-python = ">=3.11"\ndependencies = []\n'
+PROJECT = '[project]\nname = "shop"\nversion = "1"\nrequires-python = ">=3.14"\ndependencies = []\n'
 BARE = """
 import sys
 from importlib.util import find_spec
@@ -78,7 +78,7 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> str:
     return f"git+{folder.as_uri()}/cacheservice.git"
 
 
-@pytest.fixture(scope="module", params=["3.11", "3.15"])
+@pytest.fixture(scope="module", params=["3.14", "3.15"])
 def python(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     name = f"python{request.param}"
     if found := shutil.which(name):

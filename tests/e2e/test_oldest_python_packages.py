@@ -20,7 +20,7 @@ with ProcessCluster(1) as cluster, SyncClient(cluster.addresses[0], timeout=60) 
 
 
 @pytest.mark.timeout(2 * BUILD_SECONDS)
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="old releases lack wheels for later Pythons")
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="old releases lack wheels for later Pythons")
 def test_a_node_starts_and_a_client_caches_a_value(tmp_path: Path) -> None:
     uv, python = str(Path(sys.executable).with_name("uv")), str(tmp_path / "bin/python")
     lowest = "--resolution", "lowest-direct", "--requirement", "pyproject.toml", "--extra", "server"

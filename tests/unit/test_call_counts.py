@@ -20,8 +20,6 @@ from tests.unit.client.lone import prepare_lone_call
 from tests.unit.server.serving import address_of, started
 
 PACKAGE = str(Path(cacheservice.__file__).parent)
-INLINED = ("<listcomp>", "<dictcomp>", "<setcomp>")
-"""These are calls only before Python 3.12."""
 MAX_GROWTH = 1.2
 
 
@@ -34,7 +32,7 @@ def counting(first: Callable[..., object]) -> Iterator[list[int]]:
     def profile(frame: FrameType, event: str, _: object) -> None:
         nonlocal calls
         code = frame.f_code
-        if event != "call" or not code.co_filename.startswith(PACKAGE) or code.co_name in INLINED:
+        if event != "call" or not code.co_filename.startswith(PACKAGE):
             return
         if code is first.__code__:
             if calls:

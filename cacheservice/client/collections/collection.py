@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypedDict, cast
-
-from typing_extensions import TypeVar
+from typing import Any, Final, Generic, TypedDict, TypeVar, cast
 
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.host import CollectionHost

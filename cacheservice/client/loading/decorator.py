@@ -168,7 +168,7 @@ class CachedMethod:
 
         anchor.__module__, anchor.__qualname__ = call.__module__, f"{call.__qualname__}._anchor"
         vars(anchor)["call"], vars(call)["_anchor"] = call, anchor
-        # From Python 3.13 on, a class method does not pass its class to `key` and `invalidate`.
+        # A class method does not pass its class to `key` and `invalidate`.
         takes_class = next(iter(signature_of(call).parameters), "") == "cls"
         return cls(anchor, (_UnknownClass(),) if takes_class else ())
 
@@ -201,7 +201,7 @@ class _UnknownClass:
 
     def __getattr__(self, name: str) -> NoReturn:
         raise TypeError(
-            "from Python 3.13 on, `key` and `invalidate` of a class method do not receive the class,"
+            "`key` and `invalidate` of a class method do not receive the class,"
             " which this key needs: cache a function that takes it as an argument"
         )
 

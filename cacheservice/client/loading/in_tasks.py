@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from copy import copy
@@ -27,13 +26,6 @@ _log = logging.getLogger(__name__)
 
 MAX_REFRESHES = 1_000
 """Maximum number of refreshes in the background. Beyond it, callers wait for the refreshed value."""
-
-
-class _CancelledLoader(BaseException):
-    """Signals that a loader returned although its task may have been cancelled. `found` is not cached."""
-
-    def __init__(self, found: dict[str, Any]) -> None:
-        self.found = found
 
 
 class AsyncReadThrough(ReadThrough):
@@ -97,9 +89,6 @@ class AsyncReadThrough(ReadThrough):
     async def _load(self, loads: Sequence[Load], loader: Loader) -> dict[str, Any]:
         try:
             return await super()._load(loads, loader)
-        except _CancelledLoader as cancelled:
-            self.loads.abandon(loads)
-            return {} if loads[0].flight.verify else cancelled.found
         except asyncio.CancelledError:
             if is_cancelled() or not loads[0].flight.verify:
                 raise
@@ -125,10 +114,8 @@ class AsyncReadThrough(ReadThrough):
             if scope.expired() or (_count_cancellations() > cancellations and not _comes_from_group(error)):
                 raise asyncio.CancelledError from error
             raise
-        if scope.expired() or (_count_cancellations() > cancellations and sys.version_info >= (3, 13)):
+        if scope.expired() or _count_cancellations() > cancellations:
             raise asyncio.CancelledError
-        if _count_cancellations() > cancellations:
-            raise _CancelledLoader(found)
         return found
 
     async def _end_write(self, key: str, last_step: Awaitable[None]) -> None:
@@ -216,10 +203,7 @@ async def wait_in_task(event: Completion, seconds: float) -> None:
 
 
 def _count_cancellations() -> int:
-    """Returns the number of pending cancellations of the current task.
-
-    Before Python 3.13, a TaskGroup whose child has failed also counts as one.
-    """
+    """Returns the number of pending cancellations of the current task."""
     task = asyncio.current_task()
     return task.cancelling() if task else 0
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date, datetime, time
@@ -47,11 +48,7 @@ values. None stands for any other annotation, or none.
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Returns the signature, even if annotations name types that are imported only for type checkers."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def globals_of(function: Callable[..., Any]) -> dict[str, Any]:
@@ -74,17 +71,9 @@ def attribute_type(owner: type, name: str, kind: type) -> Declared:
     if hasattr(owner, "_meta") or hasattr(owner, "__mapper__"):
         return _scalar(kind)  # In a model of Django or SQLAlchemy, the column fixes the type.
     for base in owner.__mro__:
-        if name in (annotations := _annotations_of(base)):
+        if name in (annotations := get_annotations(base, format=Format.FORWARDREF)):
             return _declared(annotations[name], globals_of(base))
     return None
-
-
-def _annotations_of(owner: type) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations
-
-        return get_annotations(owner, format=Format.FORWARDREF)
-    return inspect.get_annotations(owner)
 
 
 def _declared(annotation: Any, names: dict[str, Any]) -> Declared:
@@ -93,7 +82,7 @@ def _declared(annotation: Any, names: dict[str, Any]) -> Declared:
         holder = SimpleNamespace(__annotations__={"value": source})
         try:
             return _scalar(get_type_hints(holder, names, known)["value"])
-        except (NameError, AttributeError):
+        except NameError, AttributeError:
             continue
         except Exception as error:  # An annotation is any expression.
             raise_if_interrupted(error)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import pickle
-from typing import Any, Generic, Protocol
+from typing import Any, Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
-from typing_extensions import TypeVar
 
 Value = TypeVar("Value", default=bytes)
 Decoded = TypeVar("Decoded", default=Any)

@@ -9,9 +9,9 @@ from dataclasses import MISSING
 from functools import lru_cache
 from hashlib import sha256
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Any, Generic, Literal, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Generic, Literal, Union, get_args, get_origin, get_type_hints
 
-from typing_extensions import get_type_hints, is_typeddict
+from typing_extensions import is_typeddict
 
 from cacheservice.client.values.codecs import (
     Codec,

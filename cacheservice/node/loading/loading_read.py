@@ -44,9 +44,7 @@ class LoadingRead:
         self._deadline = clock.now_ms() + timeout_ms
         self._step = first
         self._has_waited = False
-        # Before Python 3.12, finding the running loop takes a system call.
-        loop = first.future.get_loop() if isinstance(first, Deferred) else asyncio.get_running_loop()
-        self.future: asyncio.Future[list[Result]] = loop.create_future()
+        self.future: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
         if isinstance(first, Deferred):
             first.future.add_done_callback(self._step_ended)
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import compress, starmap
+from itertools import compress
 from operator import lt, ne
 
 from cacheservice.clock import Clock
@@ -145,7 +145,7 @@ class Transfer:
         """
         held = await self.held(node_id, keys, term, are_used=are_used)
         differs = lt if only_older else ne
-        return list(compress(keys, starmap(differs, zip(held, versions, strict=True))))
+        return list(compress(keys, map(differs, held, versions, strict=True)))
 
     async def held(self, node_id: str, keys: Sequence[str], term: int, *, are_used: bool) -> list[int]:
         """Like `Transport.held`, for any number of keys."""

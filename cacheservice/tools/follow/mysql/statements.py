@@ -51,7 +51,6 @@ _KEEPS_ROWS: Final = re.compile(
 )
 _REDEFINES: Final = re.compile(r"modify |change (column )?[`\"]?(\S+?)[`\"]? [`\"]?\2[`\"]? |convert to char")
 _CHANGES_COLUMNS: Final = re.compile(r"(add|drop) (?!partition|system)|rename column|change |alter ")
-# Atomic groups, because Python 3.11.2 mismatches their possessive forms.
 _OPTIONS: Final = r"(?>(?: (?:low_priority|high_priority|delayed|ignore))*)"
 _TARGET: Final = r"([^\s.(]\S*(?>(?: \. \S+)?))"
 _ALIAS: Final = r"(?: as)?(?: [\w`]+)?"

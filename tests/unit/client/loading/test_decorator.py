@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack
@@ -67,8 +66,6 @@ async def test_a_key_that_names_no_parameter_is_reported_at_once(cache: Client) 
 
 async def test_parameters_may_have_types_that_only_type_checkers_import(cache: Client) -> None:
     source = "async def user(user_id: Unknown) -> bytes: return b'Ada'"
-    if sys.version_info < (3, 14):  # Annotations are not yet lazy by default.
-        source = f"from __future__ import annotations\n{source}"
     names: dict[str, Any] = {}
     exec(compile(source, "<source>", "exec", dont_inherit=True), names)
     assert await cache.cached("user:{user_id}", ttl=60)(names["user"])(1) == b"Ada"
@@ -81,12 +78,9 @@ async def test_a_class_method_is_cached(cache: Client) -> None:
         async def named(cls, name: str, language: str = "en") -> bytes:
             return f"{name} in {language}".encode()
 
-    # The second is what Python makes of it from 3.13 on.
-    methods: list[Any] = [Users.named, MethodType(vars(Users)["named"].__func__, Users)]
-    for named in methods:
-        assert await named("ada", "fr") == b"ada in fr"
-        assert named.key("ada", "fr") == "named:ada"
-        assert await named.invalidate("ada", "fr")
+    assert await Users.named("ada", "fr") == b"ada in fr"
+    assert Users.named.key("ada", "fr") == "named:ada"
+    assert await Users.named.invalidate("ada", "fr")
 
 
 async def test_a_cached_function_passes_for_what_it_was(cache: Client) -> None:

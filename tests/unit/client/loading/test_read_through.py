@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -232,12 +231,8 @@ async def test_a_cancelled_call_outlasts_its_loader_and_discards_the_result(
     call = asyncio.create_task(cache.get_or_load_many(["a", "b"][: 1 + also_waits], load))
     await until(lambda: bool(session))
     call.cancel()
-    if ending == "value" and sys.version_info < (3, 13):  # It looks like a TaskGroup's handled error.
-        origin.may_go_on.set()
-        assert (await call)["a"] == b"late"
-    else:
-        with pytest.raises(asyncio.CancelledError):
-            await call
+    with pytest.raises(asyncio.CancelledError):
+        await call
     assert session == ["used", "returned"]
     origin.may_go_on.set()
     assert [await other.get_or_load("a", origin.load), await elsewhere] == [b"1", b"2"]
