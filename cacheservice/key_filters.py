@@ -128,7 +128,7 @@ def parse(pattern: str) -> KeyFilter:
             return KeyFilter(
                 prefix, None, True, bool(by_default), frozenset(exceptions), bool(only_database_0)
             )
-    except (AttributeError, LookupError, RecursionError, TypeError, ValueError):
+    except AttributeError, LookupError, RecursionError, TypeError, ValueError:
         pass
     raise InvalidArgument.of("prefix", "without U+10FF00 and NUL, which begin a filter", "no valid filter")
 

@@ -156,7 +156,7 @@ class Origin:
         while self._queue:
             try:
                 name, (_, asked_at) = next(iter(self._queue.items()))
-            except (StopIteration, RuntimeError):  # Another thread has changed the queue.
+            except StopIteration, RuntimeError:  # Another thread has changed the queue.
                 continue
             if now < asked_at + GONE_SECONDS:
                 break

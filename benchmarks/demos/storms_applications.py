@@ -65,7 +65,7 @@ class CacheAside(Redis):
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 value = await self.get(key)
-        except (TimeoutError, RedisError):
+        except TimeoutError, RedisError:
             await loader(key)
             return
         if value is None:
@@ -140,7 +140,7 @@ class Threads(Tasks):
             return bool(
                 self._caches[client].get_or_load(request.key, load, ttl=ttl) if request.key else load()
             )
-        except (TimeoutError, CacheServiceError):
+        except TimeoutError, CacheServiceError:
             return False
         finally:
             if not request.is_of_job:

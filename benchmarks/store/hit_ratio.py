@@ -134,7 +134,7 @@ def misses_in_bytes(workload: Workload, policy: str, max_bytes: int) -> float:
             continue
         try:
             store.set(key, pack(Entry(bytes(size), number, now, now + ttl if ttl else 0)))
-        except (EntryTooLarge, Overloaded):
+        except EntryTooLarge, Overloaded:
             store.delete(key)
     return 100 * store.stats.misses / (store.stats.hits + store.stats.misses)
 

@@ -295,7 +295,7 @@ def _hot_keys(path: Path, limit: int) -> list[str]:
         text = file.read(_MAX_HOT_KEYS_BYTES)
     try:
         return [hot["key"] for hot in jsonlib.loads(text)["keys"]][:limit]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return []
 
 

@@ -61,7 +61,7 @@ def expand(data: bytes, *, raw: bool) -> bytes:
     """Decompresses a value that a client with `compress_above` wrote, unless `raw`."""
     try:
         return data if raw else decompress(data)
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         return data
 
 

@@ -128,7 +128,7 @@ class Subscription(Generic[Value]):
         if self._call is not None:
             try:
                 self._apply(await anext(self._call))
-            except (CallFailed, StopAsyncIteration):
+            except CallFailed, StopAsyncIteration:
                 self._call = None
             return
         if self._reconnect is None:

@@ -113,7 +113,7 @@ def _read(folder: DataFolder) -> _Content | None:
             data = bytearray(file.read(min(os.fstat(file.fileno()).st_size, MAX_BYTES + 1)))
         if data.startswith(_FIRST_LINE) and MIN_BYTES <= len(data) == int.from_bytes(data[_SIZE]):
             return _Content(data)
-    except (FileNotFoundError, ValueError, struct.error):
+    except FileNotFoundError, ValueError, struct.error:
         pass
     except OSError as error:
         folder.inventory.reject(folder.intents_path, error)

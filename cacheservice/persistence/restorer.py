@@ -65,7 +65,7 @@ def _verify_range_tombstones(blocks: Iterator[SnapshotBlock]) -> None:
         try:
             for row in block.rows:
                 range_tombstone_from(row)
-        except (ValueError, struct.error):
+        except ValueError, struct.error:
             raise InvalidFile("it has a kind of invalidation that only a later version can read") from None
 
 

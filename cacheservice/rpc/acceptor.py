@@ -276,7 +276,7 @@ class Acceptor(ABC):
         last_stall = None if is_stalled else self._pool.stalled_at
         try:
             accepted, caller = listening.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return False
         finally:
             if is_stalled and not has_backlog(listening):

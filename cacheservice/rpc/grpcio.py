@@ -174,7 +174,7 @@ class GrpcioServer:
                     check_deadline(call)
                 cleanup.enter_context(self._charged(call, context.peer()))
                 return await self._run(call, method, context)
-            except (asyncio.CancelledError, grpc.aio.BaseError, grpc.aio.InternalError):
+            except asyncio.CancelledError, grpc.aio.BaseError, grpc.aio.InternalError:
                 # The caller may still be there, and grpcio sends no status for a cancelled handler.
                 status = call.cancelled_with
             except Exception as error:

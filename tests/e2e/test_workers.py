@@ -99,7 +99,7 @@ def wait_converged(hosts: Sequence[Host]) -> None:
 def is_running(pid: int) -> bool:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return stat.rpartition(")")[2].split()[0] != "Z"
 

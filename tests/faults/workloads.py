@@ -38,7 +38,7 @@ def decode(value: bytes | None) -> int:
         return ABSENT
     try:
         number = int(json.loads(value)["id"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return DAMAGED
     return number if value == encode(number) else DAMAGED
 

@@ -135,7 +135,7 @@ class Publisher:
         try:
             await node.spawn(node.topics.publish(topic, value, 2_000))
             self.published[value] = Published(topic, began, True)
-        except (OutcomeUnknown, asyncio.CancelledError):
+        except OutcomeUnknown, asyncio.CancelledError:
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
             self.published[value] = Published(topic, began, False)

@@ -150,7 +150,7 @@ class ValueList(Collection[Value]):
             elements = response.elements[:]
             await self._acknowledge(pop.operation, sum(map(len, elements)))
             return Popped(*state_of(response), await self._decode_popped(pop, elements))
-        except (CacheServiceError, GeneratorExit):
+        except CacheServiceError, GeneratorExit:
             raise  # The pop itself has failed, or the event loop is gone.
         except BaseException:
             await self._client.undo_pop(pop)

@@ -173,7 +173,7 @@ def _positional_names(function: Callable[..., Any]) -> Iterator[str]:
 def _text(scalar: Any) -> str:
     try:
         return spell(scalar)
-    except (TypeError, ValueError):  # It holds more than its base class, or has too many digits.
+    except TypeError, ValueError:  # It holds more than its base class, or has too many digits.
         return hex(scalar) if type(scalar) is int else repr(scalar)
 
 

@@ -132,7 +132,7 @@ class WriteBehind:
             limit.reschedule(None)  # The client has its own timeout.
             try:
                 stored = await self._cache.set(key, value)
-            except (asyncio.CancelledError, DeadlineExceeded, OutcomeUnknown):
+            except asyncio.CancelledError, DeadlineExceeded, OutcomeUnknown:
                 self._enqueue(key, value, _UNKNOWN_VERSION)
                 raise
             except Unavailable:

@@ -939,7 +939,7 @@ class SyncValueList(SyncCollection[Value]):
             elements = response.elements[:]
             self._acknowledge(pop.operation, sum(map(len, elements)))
             return Popped(*state_of(response), self._decode_popped(pop, elements))
-        except (CacheServiceError, GeneratorExit):
+        except CacheServiceError, GeneratorExit:
             raise
         except BaseException:
             self._client.undo_pop(pop)

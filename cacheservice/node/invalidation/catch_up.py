@@ -205,7 +205,7 @@ class CatchUp:
                     try:
                         sources = self._sources()
                         gaps = [await self._fetch(each, timeout_ms) for each in sources]
-                    except (PeerUnreachable, NotReady):
+                    except PeerUnreachable, NotReady:
                         await self._agreement.changed(HEARTBEAT_MS)
                         continue
                     if joined == self._ownership.joined and self._missed_after is not None:

@@ -442,7 +442,7 @@ class TopicPrimary:
             return True
         try:
             await self._transport.hand_back(node_id, positions, timeout_ms=REPORT_MS)
-        except (PeerUnreachable, WrongOwner):
+        except PeerUnreachable, WrongOwner:
             return False
         for topic, position in positions:
             numbering = self._topics.get(topic)

@@ -498,7 +498,7 @@ class Handoff:
                     is_complete = is_complete and not postponed
                     round_.measure(self._shard)
                 refused = await self._send_round(term, round_, pass_)
-            except (_Interrupted, _NoRoom, PeerUnreachable):
+            except _Interrupted, _NoRoom, PeerUnreachable:
                 await self._mark(round_.keys, pass_.mark)
                 raise
             self.meter.round_ended(0 if pass_.mark == _TO_CHECK else round_.visited, refused)

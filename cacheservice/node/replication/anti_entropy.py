@@ -235,7 +235,7 @@ class AntiEntropy:
             term = self._ownership.term
             try:
                 return await self._repair_in(term, keys, set() if full is None else full, are_read=are_read)
-            except (PeerUnreachable, _RepairInterrupted):
+            except PeerUnreachable, _RepairInterrupted:
                 if term == self._ownership.term:
                     raise
 

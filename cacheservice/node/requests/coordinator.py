@@ -255,7 +255,7 @@ class Coordinator:
     def _end_pop(self, primary: str, pop: WriteCollection, done: EagerFuture[list[Result]]) -> None:
         try:
             size = _popped_bytes(pop, done.result()[0])
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             size = None
         self._pop_queues.leave(primary, size)
 

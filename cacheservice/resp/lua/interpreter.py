@@ -72,7 +72,7 @@ class Interpreter:
         with self._lock:
             try:
                 self._running_child()
-            except (Error, OSError):
+            except Error, OSError:
                 self.close()
 
     def run(

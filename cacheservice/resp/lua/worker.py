@@ -90,7 +90,7 @@ class Worker:
             signal.setitimer(signal.ITIMER_PROF, seconds)
             try:
                 outcome, text = self._evaluate(*request)
-            except (MemoryError, LuaMemoryError):
+            except MemoryError, LuaMemoryError:
                 outcome, text = b"FAIL", b"ERR not enough memory"
             message = [outcome, text, self._used()]
 
@@ -238,7 +238,7 @@ def _guarded(function: Callable[..., Any], *arguments: Any) -> tuple[Any, ...]:
     """Calls a function for Lua. Returns True and the results, or False and an error text."""
     try:
         result = function(*arguments)
-    except (TypeError, StopIteration):
+    except TypeError, StopIteration:
         return False, b"wrong number or type of arguments"
     except (ValueError, OverflowError, RecursionError) as error:
         return False, str(error).encode()

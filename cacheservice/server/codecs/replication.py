@@ -242,7 +242,7 @@ def entries_in(message: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> Ent
             versions.append(_version(block, offsets[row], offsets[row + 1]))
             _check_identity(key, versions[row])
             entries.append(_entry(block, offsets[row], offsets[row + 1], sent_at, now, bounds))
-    except (InvalidArgument, ValueError, IndexError):
+    except InvalidArgument, ValueError, IndexError:
         return None
     return EntryBlock(keys, versions, entries)
 

@@ -212,7 +212,7 @@ class ClusterScan:
                 raise
             try:
                 return await work(configuration, deadline)
-            except (PeerUnreachable, CacheServiceError):
+            except PeerUnreachable, CacheServiceError:
                 if configuration.term == node.ownership.term and not await node.listing.wait(deadline):
                     raise NotReady("a node did not list its keys in time; try again") from None
 

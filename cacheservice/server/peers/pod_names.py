@@ -53,7 +53,7 @@ def _pod_at(address: str, service: str) -> str:
     """Returns POD if the address has the name POD.SERVICE..., and otherwise the address."""
     try:
         name, aliases, _ = socket.gethostbyaddr(split_address(address)[0])
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return address
     # Other Services that select the pod give it further names.
     names = [each.partition(".") for each in (name, *aliases)]

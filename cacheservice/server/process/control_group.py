@@ -33,7 +33,7 @@ class ControlGroup(NamedTuple):
                 return kernel + sum(int(rows[name]) for name in _HELD_IN_VERSION_1)
             newer = sum(int(rows.get(name, 0)) for name in _NEWER_IN_VERSION_2)
             return newer + sum(int(rows[name]) for name in _HELD_IN_VERSION_2)
-        except (OSError, KeyError, ValueError):
+        except OSError, KeyError, ValueError:
             return None
 
 
@@ -93,5 +93,5 @@ def _read_number(file: Path) -> int | None:
     """Returns None if the file is missing or says "max"."""
     try:
         return int(file.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -214,7 +214,7 @@ class ClusterReport:
             return list(
                 (await admin_of(self._channels, member).BigKeys(request, timeout=BIG_KEYS_SECONDS)).keys
             )
-        except (CallFailed, CacheServiceError):
+        except CallFailed, CacheServiceError:
             return []
 
 

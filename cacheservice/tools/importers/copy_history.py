@@ -65,7 +65,7 @@ async def _read(target: Client) -> tuple[list[CompleteCopy], int]:
     try:
         saved = [CompleteCopy(*each) for each in json.loads(found.value or b"[]")]
         return [each._replace(began=asked_at - found.age + each.began) for each in saved], found.version
-    except (TypeError, ValueError):  # Somebody else has written the key.
+    except TypeError, ValueError:  # Somebody else has written the key.
         return [], found.version
 
 

@@ -270,7 +270,7 @@ class ResumeFile:
             options, position, tally = found["options"], found["position"], KeyTally.from_json(found["tally"])
         except FileNotFoundError:
             return None
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise ValueError(f"{self._path} was not written by this command") from None
         if position is None:
             return None

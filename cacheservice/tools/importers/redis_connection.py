@@ -92,7 +92,7 @@ def watched(client: AnyRedis, key: bytes) -> Iterator[Callable[[], bool] | None]
     def is_unchanged() -> bool:
         try:  # No retry: another connection would not be watching.
             return bool(_exchange(connection, [("MULTI",), ("EXEC",)])[1] == [])
-        except (redis.ConnectionError, redis.TimeoutError):
+        except redis.ConnectionError, redis.TimeoutError:
             return False
 
     try:

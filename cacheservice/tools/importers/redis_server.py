@@ -235,7 +235,7 @@ class RedisSource:
             with watched(client, key) as is_unchanged:
                 value = self._with_expiry(client, key, kind) if is_unchanged else None
                 return value if is_unchanged and is_unchanged() else None
-        except (_TypeChanged, _Forbidden):
+        except _TypeChanged, _Forbidden:
             return None
         except UnsupportedValue as reason:
             return SourceValue(b"", 0, skip_reason=str(reason))

@@ -179,7 +179,7 @@ class EntryWriter:
             )
         except TRANSIENT as error:
             return {request.key: error for request in requests}
-        except (ResourceExhausted, InvalidArgument):
+        except ResourceExhausted, InvalidArgument:
             # The message as a whole is too large.
             if len(requests) == 1:
                 tally.leave_out(EXCEEDS_MESSAGE_LIMIT, requests[0].key)

@@ -165,7 +165,7 @@ def _broadcast(pipes: list[_Pipes], command: str) -> None:
 def _receive(connection: Connection) -> Filling | Ready | Interval:
     try:
         message: Filling | Ready | Interval = connection.recv()
-    except (EOFError, OSError):
+    except EOFError, OSError:
         raise ProcessEnded("a process of the load generator ended early") from None
     return message
 

@@ -78,7 +78,7 @@ def read_trace(
             requests = _requests(found if follows_ttls else map(_without_ttl_changes, found), ignored)
             requests = islice(requests, limit)
             yield from requests if is_key_list else _expecting_repeats(path, requests)
-    except (NotText, UnicodeDecodeError):
+    except NotText, UnicodeDecodeError:
         raise ValueError(f"{path} cannot be read: {NotText()}") from None
     except MalformedRecord as error:
         raise ValueError(

@@ -68,7 +68,7 @@ def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
                 yield Ignored("requests that memcached had no time to log", int(line[len("skipped=") :]))
             elif fields != ["OK"]:
                 raise MalformedRecord(line)
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             raise MalformedRecord(line) from None
         if len(buffered.requests) >= 2 * _LOOKAHEAD:
             yield from buffered.release(_LOOKAHEAD)

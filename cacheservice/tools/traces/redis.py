@@ -110,7 +110,7 @@ def _requests(lines: Iterator[str]) -> Iterator[Request | Ignored]:
             yield from requests
         except _Rejected:
             yield Ignored("commands that the server has rejected")
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             raise MalformedRecord(line) from None
 
 

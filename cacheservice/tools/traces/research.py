@@ -152,7 +152,7 @@ def _read_twitter(table: Table, rows: Iterator[Row]) -> Iterator[Request | Ignor
                 yield Ignored(f"the condition of {operation}")
             # A read that found nothing has the size 0.
             yield Request(key, int(size) or None, float(ttl), _TWITTER_OPERATIONS[operation], float(time))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise malformed(table, row) from None
 
 

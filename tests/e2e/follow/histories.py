@@ -152,7 +152,7 @@ class History:
             self._run("SAVEPOINT s")
             try:
                 self._run(statement, *values)
-            except (psycopg2.IntegrityError, pymysql.IntegrityError, pymysql.OperationalError):
+            except psycopg2.IntegrityError, pymysql.IntegrityError, pymysql.OperationalError:
                 self._run("ROLLBACK TO SAVEPOINT s")
         self._run("COMMIT" if random.random() < 0.9 else "ROLLBACK")
         return may_cascade and not self._logs_cascades

@@ -31,7 +31,7 @@ def test_any_bytes_survive(beginning: bytes, body: bytes, above: int) -> None:
 def test_bytes_that_nobody_compressed_are_an_error_or_as_they_are(stored: bytes) -> None:
     try:
         data = decompress(stored)
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         assert stored.startswith(COMPRESSED)
     else:
         assert decompress(compress(data, 0)) == data

@@ -195,7 +195,7 @@ class Stream:
     def _fill(self) -> bool:
         try:
             data = self._socket.recv(256 * 1024)
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return False
         if not data:
             raise CannotFollow("the stream has ended")

@@ -75,7 +75,7 @@ class Layout:
             try:
                 value = image[name]
                 row[name] = None if value is None else _text(value, self._wanted[name], column)
-            except (ValueError, TypeError, LookupError):
+            except ValueError, TypeError, LookupError:
                 continue
         return row
 

@@ -84,7 +84,7 @@ def connection_parameters(url: str, timeout: float) -> dict[str, Any]:
     )
     try:
         given = parse_dsn(url)
-    except (psycopg2.Error, ValueError):
+    except psycopg2.Error, ValueError:
         raise invalid from None
     # In these cases libpq takes a part of the password for a host, port or database, which its errors show.
     if re.match(r"(?s)\w+://.*[@/?].*@", url) or not re.fullmatch(r"[\d,]*", given.get("port", "")):
