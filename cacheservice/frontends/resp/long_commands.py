@@ -60,7 +60,9 @@ async def _run_and_finish(connection: Receiver, args: list[bytes]) -> Reply:
 
 def finish_window(connection: Receiver, requests: list[Request], replies: list[bytes]) -> Reply:
     """Returns a coroutine that sends the replies of the first requests."""
-    commands = [each.transaction.request.commands[0] if each.transaction else [] for each in requests]
+    commands: list[list[bytes]] = [
+        each.transaction.request.commands[0] if each.transaction else [] for each in requests
+    ]
     return _Sender(connection, replies, commands).send()
 
 

@@ -6,7 +6,9 @@ import os
 import re
 import secrets
 import select
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -98,11 +100,12 @@ def connection_parameters(url: str, timeout: float) -> dict[str, Any]:
 
 def _connect(parameters: dict[str, Any], **options: Any) -> Any:
     """Of several primaries, prefers one that takes writes. The follower's own role may be read-only."""
+    connect: Callable[..., Any] = partial(psycopg2.connect, **parameters, **options)
     if "," in parameters.get("host", "") + parameters.get("hostaddr", ""):
         with suppress(psycopg2.OperationalError):
-            return psycopg2.connect(**parameters | {"target_session_attrs": "read-write"}, **options)
+            return connect(target_session_attrs="read-write")
     try:
-        return psycopg2.connect(**parameters | {"target_session_attrs": "primary"}, **options)
+        return connect(target_session_attrs="primary")
     except psycopg2.OperationalError as error:
         if "startup parameter" in str(error):  # PgBouncer's. An error of a new connection has no code.
             raise psycopg2.OperationalError(f"{INDIRECT}: {error}") from error
