@@ -246,7 +246,7 @@ func (c *Client) RateLimit(ctx context.Context, key string, limit Limit, cost in
 	}
 	request := &pb.RateLimitRequest{
 		Key: strings.Clone(key), Limit: uint32(limit.Rate), PeriodSeconds: seconds(limit.Period),
-		Burst: ptr(uint32(cmp.Or(limit.Burst, limit.Rate))), Cost: ptr(uint32(cost)),
+		Burst: new(uint32(cmp.Or(limit.Burst, limit.Rate))), Cost: new(uint32(cost)),
 	}
 	call := call{key: key, attempt: &request.Attempt, once: true}
 	call.operation = &driver.KeyOperation{Operation: &driver.KeyOperation_RateLimit{RateLimit: request}}
@@ -310,6 +310,3 @@ func (c *Client) invalidatePattern(ctx context.Context, stored string, options [
 		return int(response.GetRemoved()), err
 	})
 }
-
-// ptr stands for new(value), which needs Go 1.26.
-func ptr[T any](value T) *T { return &value }

@@ -140,7 +140,7 @@ func (c *cluster) refreshIfDue(n *node) {
 		pause *= 5 // Nodes get a limit only by a restart.
 	}
 	if last := c.shareAskedAt.Load(); last == nil || time.Since(*last) >= pause {
-		c.shareAskedAt.Store(ptr(time.Now()))
+		c.shareAskedAt.Store(new(time.Now()))
 		c.refreshFrom(n)
 	}
 }

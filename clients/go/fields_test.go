@@ -84,8 +84,8 @@ func TestEachFieldOfARequestIsSentAloneAndInABatch(t *testing.T) {
 
 func TestFlatResponseFillsEachFieldThatTheClientUses(t *testing.T) {
 	unused := []protoreflect.Name{"replicas", "reason", "not_found"}
-	one := ptr(int64(1))
-	response := &driver.FlatResponse{Outcome: ptr(uint32(1)), Version: ptr(uint64(1)), First: one, Second: one, Third: one}
+	one := new(int64(1))
+	response := &driver.FlatResponse{Outcome: new(uint32(1)), Version: new(uint64(1)), First: one, Second: one, Third: one}
 	for _, operation := range eachOperation() {
 		var flat flatRequest
 		if !flat.setOperation(operation) || flat.kind == driver.FlatKind_FLAT_KIND_KEY_RPC {

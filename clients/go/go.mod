@@ -1,6 +1,7 @@
 module cacheservice
 
-go 1.25.0
+// The older of Go's two supported releases, so that no application is made to upgrade.
+go 1.26.0
 
 // Go raises an application's versions to these, so they are old on purpose. internal/metricstest has new ones.
 require (

@@ -163,10 +163,10 @@ func (c Cache[T]) encoding(loader Loader[T]) Loader[[]byte] {
 		}
 		data, err := c.encode(value)
 		if err != nil {
-			return nil, &unencodable{err, ptr(value)}
+			return nil, &unencodable{err, new(value)}
 		}
 		if _, err := c.decode(bytes.Clone(data)); err != nil {
-			return nil, &unencodable{invalid("value", "one that the codec can read back", err), ptr(value)}
+			return nil, &unencodable{invalid("value", "one that the codec can read back", err), new(value)}
 		}
 		return data, nil
 	}
@@ -700,7 +700,7 @@ func (l load) release(ctx context.Context, lease *driver.LeaseAt, result outcome
 func (l load) end(ctx context.Context, lease *driver.LeaseAt, result outcome, took time.Duration) outcome {
 	request := l.options.request(l.key, result.data)
 	if l.options.hasTTL && l.options.ttl == 0 {
-		request.ExpiresByDefault = ptr(false)
+		request.ExpiresByDefault = new(false)
 	}
 	switch _, isUnencodable := result.err.(*unencodable); {
 	case lease == nil:

@@ -255,7 +255,7 @@ func (r *releases) close() {
 func (l *Lock) remove(ctx context.Context) error {
 	for range maxLockWrites {
 		// No entry has version 1, but the call waits for an abandoned write.
-		if deleted, err := l.cluster.delete(ctx, l.key, ptr(max(l.version, 1))); deleted || err != nil {
+		if deleted, err := l.cluster.delete(ctx, l.key, new(max(l.version, 1))); deleted || err != nil {
 			return err
 		}
 		if err := l.readVersion(ctx); err != nil {

@@ -130,7 +130,7 @@ func (c Cache[T]) decodeCopy(held *near.Copy) (value T, err error) {
 	value, err = c.decode([]byte(held.Value))
 	if t := reflect.TypeFor[T](); err == nil && isJSON && decoded == nil && isImmutable(t) {
 		text, _ := envelope.Unwrap([]byte(held.Value)) // Its strings are no longer than that.
-		held.KeepDecoded(ptr(value), int(t.Size())+len(text))
+		held.KeepDecoded(new(value), int(t.Size())+len(text))
 	}
 	return value, err
 }

@@ -13,10 +13,11 @@
     <protoc.version>3.25.5</protoc.version>
     <protoc-gen-grpc.version>1.68.1</protoc-gen-grpc.version>
     <!-- For an application that chooses none. Classes that are compiled against protobuf 4 would not load on 3. -->
-    <grpc.version>1.84.1</grpc.version>
+    <grpc.version>1.86.0</grpc.version>
     <protobuf.version>3.25.9</protobuf.version>
-    <opentelemetry.version>1.68.0</opentelemetry.version>
+    <opentelemetry.version>1.69.1</opentelemetry.version>
     <junit.version>6.1.3</junit.version>
+    <!-- The libraries run in Spring Boot 3.4, which does not support Java 25. -->
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
@@ -54,7 +55,7 @@
         </plugin>
         <plugin>
           <artifactId>maven-surefire-plugin</artifactId>
-          <version>3.6.1</version>
+          <version>3.7.0</version>
         </plugin>
       </plugins>
     </pluginManagement>

@@ -24,7 +24,7 @@ fi
 
 # conda-forge has no current builds of these. They share most of their compilation with the tests' Go clients.
 if command -v go > /dev/null; then
-  for package in grpc/interop/client@v1.85.0 grpc/cmd/protoc-gen-go-grpc@v1.6.2 protobuf/cmd/protoc-gen-go@v1.36.12; do
+  for package in grpc/interop/client@v1.86.0 grpc/cmd/protoc-gen-go-grpc@v1.6.2 protobuf/cmd/protoc-gen-go@v1.36.12; do
     GOBIN="$PWD" nice go install "google.golang.org/$package"
   done
   nice go build -C "$OLDPWD/tests/faults/porcupine" -buildvcs=false -o "$PWD/porcupine"

@@ -38,7 +38,7 @@
     <dependency>
       <groupId>com.dynatrace.hash4j</groupId>
       <artifactId>hash4j</artifactId>
-      <version>0.25.0</version>
+      <version>0.32.0</version>
     </dependency>
     <dependency>
       <groupId>io.opentelemetry</groupId>

@@ -1,6 +1,6 @@
-cmake_minimum_required(VERSION 3.16)
+cmake_minimum_required(VERSION 4.4)
 project(example C CXX)
-set(CMAKE_CXX_STANDARD 17)
+set(CMAKE_CXX_STANDARD 23)
 
 # Debian's Protobuf has no package configuration, and newer versions need theirs for Abseil.
 find_package(Protobuf CONFIG QUIET)

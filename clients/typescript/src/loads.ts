@@ -154,7 +154,6 @@ class Flight {
 const enclosing = new AsyncLocalStorage<Job<unknown>[]>();
 /** Weak, because a loader may never end. */
 const calling = new WeakMap<Job<unknown>, Loads>();
-let runningLoaders = 0;
 
 function enclosingJobs(): Job<unknown>[] {
   return enclosing.getStore()?.filter((job) => calling.has(job)) ?? [];
@@ -179,7 +178,7 @@ async function asWait<T>(wait: Promise<T>): Promise<T> {
 }
 
 export function isInLoader(): boolean {
-  return runningLoaders > 0 && enclosingJobs().length > 0;
+  return enclosingJobs().length > 0;
 }
 
 /** Loads each missing value once, as clients/conformance/PROTOCOL.md#leases describes. */
@@ -564,10 +563,8 @@ export class Loads {
     const outer = enclosingJobs();
     for (const each of outer) (each.nested ??= new Set()).add(job);
     calling.set(job, this);
-    runningLoaders++;
     const end = async (hasReturned: boolean) => {
       calling.delete(job);
-      if (!--runningLoaders) enclosing.disable(); // Before Node.js 24, it slows down all promises.
       // An aborted nested call rejects at once, while its query may go on.
       if (!hasReturned || signal.aborted) for (const each of job.nested ?? []) await each.loading;
       for (const each of outer) each.nested!.delete(job);

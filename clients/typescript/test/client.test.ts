@@ -10,12 +10,12 @@ import { create } from "@bufbuild/protobuf";
 import { TimestampSchema } from "@bufbuild/protobuf/wkt";
 import { Metadata } from "@grpc/grpc-js";
 import {
-  BasicTracerProvider,
   InMemorySpanExporter,
   SamplingDecision,
   SimpleSpanProcessor,
+  TracerProvider,
   type Sampler,
-} from "@opentelemetry/sdk-trace-base";
+} from "@opentelemetry/sdk-trace";
 import { beforeEach, expect, onTestFinished, test, vi } from "vitest";
 import { AbandonedWrites } from "../src/abandoned.js";
 import { Batch } from "../src/batch.js";
@@ -590,7 +590,7 @@ test("generated stubs use the client's connections", async () => {
 test("each call has a span, without its key", async () => {
   const exporter = new InMemorySpanExporter();
   const cache = connect({
-    tracerProvider: new BasicTracerProvider({ spanProcessors: [new SimpleSpanProcessor(exporter)] }),
+    tracerProvider: new TracerProvider({ spanProcessors: [new SimpleSpanProcessor({ exporter })] }),
   });
   await cache.set(key, "text");
   await expect(cache.increment(key)).rejects.toThrow(FailedPreconditionError);
@@ -611,7 +611,7 @@ test.each([
   const sampler = {
     shouldSample: () => ({ decision: SamplingDecision.RECORD_AND_SAMPLED, traceState: { serialize: () => state } }),
   } as unknown as Sampler;
-  const cache = connect({ tracerProvider: new BasicTracerProvider({ sampler }) });
+  const cache = connect({ tracerProvider: new TracerProvider({ sampler }) });
   const [requests, headers] = [vi.spyOn(Batch.prototype, "request"), vi.spyOn(Metadata.prototype, "set")];
   onTestFinished(() => void vi.restoreAllMocks());
   await cache.get(key);

@@ -1,6 +1,6 @@
 import { randomUUID } from "node:crypto";
 import { isDeepStrictEqual } from "node:util";
-import { BasicTracerProvider } from "@opentelemetry/sdk-trace-base";
+import { TracerProvider } from "@opentelemetry/sdk-trace";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { Batch } from "../src/batch.js";
 import { Call, Effect, type Request } from "../src/call.js";
@@ -55,7 +55,7 @@ async function run(options: ClientOptions): Promise<unknown[]> {
 test("lone calls are flat, and have the results of batches", async () => {
   const encode = vi.spyOn(driver.FlatRequest, "encode");
   onTestFinished(() => encode.mockRestore());
-  const inBatches = await run({ tracerProvider: new BasicTracerProvider() }); // A trace needs a batch.
+  const inBatches = await run({ tracerProvider: new TracerProvider() }); // A trace needs a batch.
   expect(encode).not.toHaveBeenCalled();
   expect(await run({})).toEqual(inBatches);
   const kinds = new Set(encode.mock.calls.map(([request]) => driver.FlatKind[request.kind!]));

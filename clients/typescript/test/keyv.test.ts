@@ -11,8 +11,8 @@ const client = new Client(TARGET, { timeoutMs });
 const store = (): KeyvStoreAdapter => new KeyvStore(client);
 afterAll(() => client.close());
 
-// Some of its tests must read an entry within a second, which a loaded machine may miss.
-describe("Keyv's suite", { retry: 3 }, () => keyvTestSuite(vitest, Keyv, store));
+// Some of its tests must read an entry within a second, which a loaded machine may miss. Its types are Vitest 4's.
+describe("Keyv's suite", { retry: 3 }, () => keyvTestSuite(vitest as never, Keyv, store));
 
 test("clear spares a namespace with a longer name", async () => {
   const [short, long] = ["a", "a:b"].map((namespace) => new Keyv({ store: store(), namespace }));

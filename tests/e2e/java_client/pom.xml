@@ -4,7 +4,7 @@
   <artifactId>client</artifactId>
   <version>0</version>
   <properties>
-    <grpc.version>1.85.1</grpc.version>
+    <grpc.version>1.86.0</grpc.version>
   </properties>
   <dependencies>
     <dependency>

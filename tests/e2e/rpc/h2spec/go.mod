@@ -1,7 +1,7 @@
 // h2spec has no go.mod. This one pins what it imports.
 module github.com/summerwind/h2spec
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/fatih/color v1.19.0

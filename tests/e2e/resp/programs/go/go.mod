@@ -1,6 +1,6 @@
 module programs
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/go-redis/redis_rate/v10 v10.0.1
