@@ -173,9 +173,19 @@ async def test_tls_and_tokens(adapter: Adapter, tmp_path: Path) -> None:
                 await client("get", key="cart:1")
 
 
+async def test_a_certificate_for_another_address_is_refused(adapter, tmp_path):
+    tls = Authority().issue(tmp_path / "node", NAME, "127.0.0.2")
+    async with (
+        LocalCluster(1, tls_client_auth="optional", **settings_of(tls)) as node,
+        adapter.opened(*node.addresses, ca_file=str(tls.ca), timeout_ms=300) as client,
+    ):
+        with pytest.raises(CallError, match=r"UNAVAILABLE|DEADLINE_EXCEEDED"):
+            await client("get", key="cart:1")
+
+
 async def test_languages_read_each_others_values(clients: list[Adapter], raw: Client, key: str) -> None:
     values = {f"{key}:é🙂{number}": value for number, value in enumerate(JSON_VALUES)}
-    values[key] = random.Random(0).randbytes(50_000).hex()
+    values[key] = " ".join(f"item {number}" for number in random.Random(0).sample(range(10**6), 10_000))
     for writer in clients:
         await writer("set_many", values=values)
         assert (await raw.get(key, b"")).startswith(COMPRESSED), writer

@@ -1,5 +1,4 @@
 import { performance } from "node:perf_hooks";
-import { credentials } from "@grpc/grpc-js";
 import { trace, type Tracer } from "@opentelemetry/api";
 import { Effect, hasValue, type Invoke, type Scope } from "./call.js";
 import * as check from "./checks.js";
@@ -30,6 +29,7 @@ import { OVERDUE_MS } from "./origin.js";
 import { Router, type RouterSettings } from "./router.js";
 import { callerKey, namesOf, requireFilters, TenantNames, throwawayKey, type Names, type Pattern } from "./tenants.js";
 import { traced } from "./tracing.js";
+import { securityOf } from "./tls.js";
 import { json, Values, type Codec, type ValueSettings } from "./values.js";
 
 const MAX_PREFIXES = 100;
@@ -543,15 +543,11 @@ function settingsOf(targets: string | readonly string[], options: ClientOptions)
   if (isOutage !== undefined && typeof isOutage !== "function") {
     throw check.invalid("isOutage", "a function", typeof isOutage);
   }
-  const pem = (text?: string | Buffer) => (text === undefined ? null : Buffer.from(text));
   return {
     targets: addresses,
     timeoutMs: check.duration("timeoutMs", options.timeoutMs ?? 2000, 1, HOUR_MS),
-    credentials: tls ? credentials.createSsl(pem(tls.ca), pem(tls.key), pem(tls.cert)) : credentials.createInsecure(),
-    channelOptions: {
-      ...(tls?.serverName && { "grpc.ssl_target_name_override": tls.serverName }),
-      ...options.channelOptions,
-    },
+    security: securityOf(tls),
+    channelOptions: { ...options.channelOptions },
     token: typeof token === "string" ? () => token : token,
     compressAbove: compressAbove === undefined ? Infinity : check.uint32("compressAbove", compressAbove),
     maxValueBytes: check.uint32("maxValueBytes", options.maxValueBytes ?? 8 * MIB),

@@ -7,6 +7,7 @@ import { DriverServiceClient } from "./generated/cacheservice/driver/v1/driver.j
 import { ClusterServiceClient, MemberState, type KeySet, type Topology } from "./generated/cacheservice/v1/cluster.js";
 import { Pacer } from "./pacer.js";
 import { namespaceOf, prepareHash, Ring, ringMembers } from "./ring.js";
+import type { Security } from "./tls.js";
 
 const MIN_REFRESH_MS = 250;
 /** A member's address can change without a new ring epoch. */
@@ -33,7 +34,7 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
 export interface ClusterSettings {
   targets: string[];
   timeoutMs: number;
-  credentials: grpc.ChannelCredentials;
+  security: Security;
   channelOptions: grpc.ChannelOptions;
   token?: () => string;
   onError(error: CacheError): void;
@@ -142,7 +143,7 @@ export class Cluster {
   /** Returns a generated client on the channel of another one. */
   stub<S>(service: Service<S>, other: grpc.Client): S {
     const options = { channelOverride: other.getChannel(), interceptors: [this.#addHeaders] };
-    return new service("", this.settings.credentials, options);
+    return new service("", grpc.credentials.createInsecure(), options); // The channel keeps its own.
   }
 
   /** Asks a node for the topology if it has reported another ring epoch, or if the last answer is old. */
@@ -294,8 +295,9 @@ export class Cluster {
   }
 
   #dial<S>(service: Service<S>, address: string): S {
-    const options = { ...CHANNEL_OPTIONS, ...this.settings.channelOptions, interceptors: [this.#addHeaders] };
-    return new service(address, this.settings.credentials, options);
+    const { credentials, options } = this.settings.security(address);
+    const all = { ...CHANNEL_OPTIONS, ...options, ...this.settings.channelOptions, interceptors: [this.#addHeaders] };
+    return new service(address, credentials, all);
   }
 
   readonly #addHeaders: grpc.Interceptor = (options, nextCall) =>

@@ -1,0 +1,30 @@
+import { isIP } from "node:net";
+import { checkServerIdentity } from "node:tls";
+import { credentials, type ChannelCredentials, type ChannelOptions } from "@grpc/grpc-js";
+import type { TlsOptions } from "./options.js";
+
+/** grpc-js always sends a server name, and Node.js refuses to send an IP address as one (RFC 6066). */
+const NO_NAME = "cacheservice.invalid";
+
+/** Returns what secures the channel to an address. */
+export type Security = (address: string) => { credentials: ChannelCredentials; options: ChannelOptions };
+
+/** Throws if a certificate or key cannot be used. */
+export function securityOf(tls: TlsOptions | undefined): Security {
+  if (!tls) return () => ({ credentials: credentials.createInsecure(), options: {} });
+  const pem = (text?: string | Buffer) => (text === undefined ? null : Buffer.from(text));
+  const files = [pem(tls.ca), pem(tls.key), pem(tls.cert)] as const;
+  const forNames = credentials.createSsl(...files);
+  return (address) => {
+    const name = tls.serverName || address.replace(/^(dns:\/\/\/)?\[?|\]?:\d+$/g, "");
+    if (!isIP(name)) {
+      return { credentials: forNames, options: tls.serverName ? { "grpc.ssl_target_name_override": name } : {} };
+    }
+    return {
+      credentials: credentials.createSsl(...files, {
+        checkServerIdentity: (_, peer) => checkServerIdentity(name, peer),
+      }),
+      options: { "grpc.ssl_target_name_override": NO_NAME },
+    };
+  };
+}
