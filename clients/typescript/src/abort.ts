@@ -34,20 +34,40 @@ function notify(this: AbortSignal): void {
  */
 export function watcher(onHeeded: (signal: AbortSignal) => void): (signal: AbortSignal) => boolean {
   const base = AbortSignal.prototype;
-  const watched = Object.create(base);
-  for (const name of ["aborted", "reason", "addEventListener", "throwIfAborted"]) {
-    Object.defineProperty(watched, name, {
+  const names = new Set(["aborted", "reason", "addEventListener", "throwIfAborted", ...readByAny()]);
+  /** Makes `target` pass the property on to `source`. */
+  const watch = (target: object, name: PropertyKey, source: object) =>
+    Object.defineProperty(target, name, {
       get(this: AbortSignal) {
-        // `aborted` counts even while it is false: AbortSignal.any reads only that, and adds no listener.
         if (name !== "throwIfAborted" || Reflect.get(base, "aborted", this)) onHeeded(this);
-        return Reflect.get(base, name, this);
+        return Reflect.get(source, name, this);
       },
       set(this: AbortSignal, value: unknown) {
-        Reflect.set(base, name, value, this);
+        Reflect.set(source, name, value, source === base ? this : source);
       },
     });
-  }
-  return (signal) => [base, watched].includes(Object.getPrototypeOf(signal)) && Reflect.setPrototypeOf(signal, watched);
+  const watched = Object.create(base);
+  for (const name of names) watch(watched, name, base);
+  return (signal) => {
+    if (Object.getPrototypeOf(signal) !== base) return Object.getPrototypeOf(signal) === watched;
+    if (!Object.isExtensible(signal)) return false;
+    for (const name of names)
+      if (Object.hasOwn(signal, name)) watch(signal, name, { [name]: Reflect.get(signal, name) });
+    return Reflect.setPrototypeOf(signal, watched);
+  };
+}
+
+/** Returns the inherited properties that AbortSignal.any reads. It adds no listener, and they are internal to Node.js. */
+function readByAny(): PropertyKey[] {
+  const names: PropertyKey[] = [];
+  const recorder = new Proxy(Object.create(AbortSignal.prototype), {
+    get(target, name, signal) {
+      names.push(name);
+      return Reflect.get(target, name, signal);
+    },
+  });
+  AbortSignal.any([Object.setPrototypeOf(new AbortController().signal, recorder)]);
+  return names;
 }
 
 /** Waits for the promise, or rejects with the signal's reason. The promise's work continues. */

@@ -241,9 +241,10 @@ const USES: [string, "late" | "next", (signal: AbortSignal) => unknown][] = [
 
 test.each(USES)("after an abort, a loader that %s leaves the %s value", async (_, expected, use) => {
   const cache = connect();
-  for (const whose of ["own", "caller's"]) {
+  for (const whose of ["own", "caller's", "timed"]) {
     const controller = new AbortController();
-    const { signal } = controller;
+    const signal =
+      whose === "timed" ? AbortSignal.any([controller.signal, AbortSignal.timeout(1e6)]) : controller.signal;
     let call;
     const finish = await new Promise<(value: string) => void>((started) => {
       const loader = async (own: AbortSignal) => {
