@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 import selectors
 import socket
 from concurrent.futures import Future
@@ -60,3 +62,19 @@ except ModuleNotFoundError:
 def new_event_loop() -> asyncio.AbstractEventLoop:
     # The threads in which uvloop looks names up never end.
     return _StandardLoop() if uwsgi.is_master() else _fastest_loop()
+
+
+@contextmanager
+def outside_running_loop() -> Iterator[None]:
+    """Lets this thread run another event loop, even from within a task."""
+    loop = asyncio._get_running_loop()  # noqa: SLF001
+    task = asyncio.current_task() if loop else None
+    if loop and task:
+        asyncio._leave_task(loop, task)  # noqa: SLF001
+    asyncio._set_running_loop(None)  # noqa: SLF001
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(loop)  # noqa: SLF001
+        if loop and task:
+            asyncio._enter_task(loop, task)  # noqa: SLF001
