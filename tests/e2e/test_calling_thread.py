@@ -428,7 +428,7 @@ def refuse(_):
 
 @atexit.register
 def leave():
-    threading.Thread.start = refuse  # As in Python 3.12.
+    threading.Thread.start = refuse
     cache.delete_many(["exit:a", "exit:b"])
     cache.get_or_load("exit:a", lambda _: b"loaded", ttl=60)
     print(asyncio.run(cache.acall(lambda client: client.get("exit:a"))).decode())

@@ -102,7 +102,7 @@ def test_a_position_in_another_file_is_the_beginning(tmp_path: Path) -> None:
 def test_a_damaged_file_is_refused_before_anything_is_read(name: str, data: st.DataObject) -> None:
     content = bytearray(SAMPLES[name].read_bytes())
     check(io.BytesIO(content))
-    if data.draw(st.booleans(), "truncated"):
+    if data.draw(st.booleans(), label="truncated"):
         del content[data.draw(st.integers(0, len(content) - 1)) :]
     else:
         content[data.draw(st.integers(0, len(content) - 1))] ^= data.draw(st.integers(1, 255))
@@ -122,11 +122,11 @@ def test_without_a_checksum_damage_ends_with_an_error_or_other_entries(
     tmp_path_factory: pytest.TempPathFactory, name: str, data: st.DataObject
 ) -> None:
     content = bytearray(SAMPLES[name].read_bytes()[:-8])
-    for _ in range(data.draw(st.integers(0, 3), "changes")):
+    for _ in range(data.draw(st.integers(0, 3), label="changes")):
         start = data.draw(st.integers(9, len(content) - 1))
         piece = data.draw(st.binary(max_size=10))
         content[start : start + data.draw(st.integers(0, 10))] = piece
-    if data.draw(st.booleans(), "truncated"):
+    if data.draw(st.booleans(), label="truncated"):
         del content[data.draw(st.integers(9, len(content) - 1)) :]
     path = tmp_path_factory.getbasetemp() / "damaged.rdb"
     path.write_bytes(content + b"\xff" + bytes(8))

@@ -95,8 +95,11 @@ class Prometheus:
     def is_up(self) -> bool:
         try:
             return len(self.get("query", query="up == 1")["result"]) == self._targets
+        except HTTPError as error:
+            error.close()
         except OSError:
-            return False
+            pass
+        return False
 
 
 @pytest.fixture(scope="module")
