@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
 import selectors
 import socket
+from collections.abc import Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from typing import Any
 
 from cacheservice.rpc.channel import real_time
@@ -15,7 +15,7 @@ from cacheservice.util import uwsgi
 from cacheservice.util.greenlets import is_patched, new_poll
 from cacheservice.util.threads import try_start_thread
 
-__all__ = ["new_event_loop"]
+__all__ = ["new_event_loop", "outside_running_loop"]
 
 
 class _GreenletSelector(selectors.PollSelector):
