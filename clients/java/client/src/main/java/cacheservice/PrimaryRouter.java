@@ -11,6 +11,7 @@ import com.dynatrace.hash4j.hashing.Hashing;
 import com.google.protobuf.Message;
 import io.grpc.*;
 import io.grpc.stub.StreamObserver;
+import java.io.IOException;
 import java.util.*;
 import java.util.concurrent.*;
 import java.util.function.*;
@@ -320,7 +321,10 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       @Override public void onHeaders(Metadata headers) { responseHeaders = headers; }
       @Override public void onMessage(R message) { response = message; }
 
-      @Override public void onClose(Status status, Metadata trailers) {
+      @Override public void onClose(Status reported, Metadata trailers) {
+        // Netty's transport reports UNKNOWN if the connection closes while the call is being written.
+        boolean isBroken = reported.getCode() == Status.Code.UNKNOWN && reported.getCause() instanceof IOException;
+        var status = isBroken ? Status.UNAVAILABLE.withDescription(reported.getDescription()).withCause(reported.getCause()) : reported;
         link.calls.remove(this);
         if (!status.isOk()) link.hasFailedCall = true;
         boolean isUnavailable = status.getCode() == Status.Code.UNAVAILABLE, isLate = status.getCode() == Status.Code.DEADLINE_EXCEEDED;
