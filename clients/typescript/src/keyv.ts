@@ -156,7 +156,7 @@ export class KeyvStore extends EventEmitter {
       const added = `${this.namespace}:`; // By Keyv 5.
       const named = this.namespace && key?.startsWith(added) ? key.slice(added.length) : key;
       if (named !== undefined && names.isShared(named)) return names.sharedKey(start);
-      return isRequired || names.hasTenant ? names.ownKey(start) : undefined;
+      return isRequired || names.hasTenant ? names.ownKey(start, named ?? "") : undefined;
     } catch (error) {
       if (error instanceof CacheError) this.#core.settings.onError(error); // Keyv hides it.
       throw error;

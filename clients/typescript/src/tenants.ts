@@ -84,9 +84,9 @@ export class TenantNames extends Names {
     throw check.invalid("key", `without a tenant's mark "${MARK}" if it is shared`, key);
   }
 
-  /** Like `key`, for one that is known not to be shared. */
-  ownKey(key: string): string {
-    const [mark, colon] = [this.#markFor(key), key.indexOf(":")];
+  /** Like `key`, for one that is known not to be shared. An error calls it `named`. */
+  ownKey(key: string, named = key): string {
+    const [mark, colon] = [this.#markFor(named), key.indexOf(":")];
     return super.key(colon < 0 ? key + mark : `${key.slice(0, colon)}:${mark}${key.slice(colon)}`);
   }
 

@@ -1,6 +1,7 @@
 import { isIP } from "node:net";
 import { checkServerIdentity } from "node:tls";
 import { credentials, type ChannelCredentials, type ChannelOptions } from "@grpc/grpc-js";
+import { invalid } from "./checks.js";
 import type { TlsOptions } from "./options.js";
 
 /** grpc-js always sends a server name, and Node.js refuses to send an IP address as one (RFC 6066). */
@@ -12,8 +13,15 @@ export type Security = (address: string) => { credentials: ChannelCredentials; o
 /** Throws if a certificate or key cannot be used. */
 export function securityOf(tls: TlsOptions | undefined): Security {
   if (!tls) return () => ({ credentials: credentials.createInsecure(), options: {} });
-  const pem = (text?: string | Buffer) => (text === undefined ? null : Buffer.from(text));
-  const files = [pem(tls.ca), pem(tls.key), pem(tls.cert)] as const;
+  const pem = (field: "ca" | "key" | "cert") => {
+    const text = tls[field];
+    if (text === undefined) return null;
+    // The error does not quote it, since it may be a key.
+    if (!`${text}`.includes("-----BEGIN "))
+      throw invalid(`tls.${field}`, "a PEM file's contents", "a path or other text");
+    return Buffer.from(text);
+  };
+  const files = [pem("ca"), pem("key"), pem("cert")] as const;
   const forNames = credentials.createSsl(...files);
   return (address) => {
     const name = tls.serverName || address.replace(/^(dns:\/\/\/)?\[?|\]?:\d+$/g, "");

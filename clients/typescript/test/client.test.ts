@@ -266,6 +266,7 @@ test("bad options throw at once", () => {
   expect(() => new Client({ host: "localhost" } as never)).toThrow("targets must be");
   expect(() => new Client("redis://host")).toThrow("targets must be");
   expect(() => new Client(TARGET, { token: "secret" })).toThrow("tls must be");
+  expect(() => new Client(TARGET, { tls: { ca: "ca.crt" } })).toThrow("tls.ca must be a PEM file's contents");
 });
 
 test("entries have versions, and views have codecs", async () => {

@@ -91,7 +91,7 @@ test.each([true, false])("Keyv keeps tenants apart, with useKeyPrefix %s", async
     }
   }
   expect([await keyv.set("key", 1), await keyv.delete("key"), await keyv.clear()]).toEqual([false, false, undefined]);
-  expect(errors).toEqual(Array(3).fill(expect.stringContaining("tenant must be set")));
+  expect(errors).toEqual(Array(3).fill(expect.stringMatching(/^tenant must be (set, since "\w+" is not|given)/)));
   for (const key of ["plan:1", longShared]) expect(await read(key)).toEqual(["all", "all", "all"]);
 });
 
