@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from google.protobuf.message import DecodeError
 
 from cacheservice.driver.v1 import driver_pb2
+from cacheservice.key_filters import prefix_of
 from cacheservice.keys import namespace_of
 from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, OTHERS
 from cacheservice.peer.v1 import peer_pb2
@@ -220,7 +221,7 @@ def _key_of(operations: Sequence[driver_pb2.KeyOperation | peer_pb2.Operation]) 
 def first_key(request: Any) -> str:
     """Returns the first key in a request of an application, or its prefix; "" if it has neither."""
     if key := getattr(request, "key", "") or getattr(request, "prefix", ""):
-        return str(key)
+        return prefix_of(key)
     if keys := getattr(request, "keys", ()):
         return str(keys[0])
     items = getattr(request, "requests", ()) or getattr(request, "leases", ())

@@ -13,6 +13,7 @@ import pytest
 
 from cacheservice.client import Client
 from cacheservice.driver.v1 import driver_pb2
+from cacheservice.key_filters import with_shapes
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.ring import Ring, RingMember
 from cacheservice.rpc.server import PendingResponse
@@ -116,6 +117,7 @@ def test_a_slow_call_records_only_the_namespace_of_its_key() -> None:
         pb.BatchDeleteRequest(keys=["a:1"]),
         driver_pb2.RenewLeasesRequest(leases=[driver_pb2.HeldLease(key="a:1")]),
         pb.InvalidatePrefixRequest(prefix="a:1"),
+        pb.InvalidatePrefixRequest(prefix=with_shapes("a:1", [])),
         pb.ScanRequest(prefix="a:1"),
     ],
 )
