@@ -16,7 +16,7 @@ UPKEEP = "cacheservice upkeep"
 def shield_quietly(inner: asyncio.Future[_Result]) -> asyncio.Future[_Result]:
     """As `asyncio.shield`, but an exception of `inner` is dropped if the caller has stopped waiting.
 
-    Python 3.14 logs such an exception with its traceback, even if another caller handles it.
+    `asyncio.shield` logs such an exception with its traceback, even if another caller handles it.
     """
     if inner.done():
         return inner

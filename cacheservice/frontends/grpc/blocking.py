@@ -16,6 +16,7 @@ from cacheservice.rpc.server import Context, time_left_ms
 from cacheservice.server.codecs import collections as codec
 from cacheservice.server.codecs.decode import milliseconds
 from cacheservice.server.gateway import Caller, Gateway, Operation, Waiter, resolve
+from cacheservice.util.futures import shield_quietly
 from cacheservice.v1 import collections_pb2 as pb
 
 _log = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ async def blocking_pop(
             context.reserve_response(MAX_POP_BYTES)
             popping = _start(gateway, caller, codec.decode(plain), time_left_ms(context))
             try:
-                response = await asyncio.shield(popping)
+                response = await shield_quietly(popping)
             except asyncio.CancelledError:
                 popping.add_done_callback(partial(_put_back, gateway, caller, request))
                 raise

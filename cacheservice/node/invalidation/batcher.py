@@ -21,6 +21,7 @@ from cacheservice.clock import Clock
 from cacheservice.errors import INVALIDATION_KEY, REFUSED, CacheServiceError
 from cacheservice.node.invalidation.sender import TOMBSTONES_PER_REQUEST
 from cacheservice.node.tombstones.tombstones import InvalidationResult, RangeKind
+from cacheservice.util.futures import shield_quietly
 
 MAX_WAIT_SHARE = 1 / 8
 """Share of its timeout for which a batch waits for the one ahead."""
@@ -92,7 +93,7 @@ class InvalidationBatcher:
         batch.callers.append(asked)
         batch.room -= len(asked.patterns)
         try:
-            removed, unreachable = await asyncio.shield(batch.task)
+            removed, unreachable = await shield_quietly(batch.task)
         except CacheServiceError as error:
             if not batch.is_shared or self._clock.now_ms() >= asked.give_up_at:
                 raise error.copy() from None

@@ -34,6 +34,7 @@ from cacheservice.node.operations import (
 from cacheservice.node.tasks import Tasks, resolve
 from cacheservice.node.unreachable import PeerUnreachable
 from cacheservice.telemetry.latency import LOAD, WaitingFor
+from cacheservice.util.futures import shield_quietly
 
 WAITER_BYTES = 8 * 1024
 """Approximate size of a wait, with its task and key."""
@@ -209,7 +210,7 @@ class LeaseWaits:
             earlier_reads = poll.reads  # These may return a value that was removed before this caller came.
             try:
                 async with asyncio.timeout(left_ms / 1_000):
-                    result = await asyncio.shield(poll.done)
+                    result = await shield_quietly(poll.done)
             except TimeoutError:
                 return poll.latest
             if isinstance(result, GetResult) and result.awaited_load in _WITHOUT_LEASE:

@@ -30,6 +30,7 @@ from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.shard import large, merging
 from cacheservice.node.shard.shard import Shard
+from cacheservice.util.futures import shield_quietly
 
 _log = logging.getLogger(__name__)
 
@@ -124,7 +125,7 @@ class LargeCopies:
 
         Returns None if it has no room. Raises PeerUnreachable.
         """
-        base = await asyncio.shield(self._copy(node_id, change.key, if_room=if_room).outcome)
+        base = await shield_quietly(self._copy(node_id, change.key, if_room=if_room).outcome)
         if isinstance(base, PeerUnreachable):
             raise base
         return None if base is None else self._rebased(change, base, self.max_response_bytes // 2)

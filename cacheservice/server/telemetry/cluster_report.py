@@ -28,6 +28,7 @@ from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.telemetry.hidden_names import is_hidden
 from cacheservice.status import merge_statuses
+from cacheservice.util.futures import shield_quietly
 from cacheservice.v1 import admin_pb2
 from cacheservice.wire.status import from_call
 
@@ -73,7 +74,7 @@ class ClusterReport:
         if self._query is None or (self._query.done() and monotonic() >= self._fresh_until):
             self._fresh_until = monotonic() + FRESH_SECONDS
             self._query = asyncio.create_task(self._query_members())
-        return await asyncio.shield(self._query)
+        return await shield_quietly(self._query)
 
     async def close(self) -> None:
         """Cancels the requests to members that are in flight."""

@@ -19,6 +19,7 @@ from cacheservice.server.peers.admin import admin_of
 from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.store.entry import Freshness, dead_at, freshness, is_absent, ttl_of
+from cacheservice.util.futures import shield_quietly
 from cacheservice.v1.admin_pb2 import RedisDatabase, StatsRequest
 
 TIMEOUT_SECONDS: Final = 5.0
@@ -69,7 +70,7 @@ class DatabaseSizes:
         is_due = monotonic() >= self._recounts_at or len(self._node.shard.store) < FEW_ENTRIES
         if self._counting is None or (self._counting.done() and is_due):
             self._counting = asyncio.create_task(self._count())
-        return await asyncio.shield(self._counting)
+        return await shield_quietly(self._counting)
 
     async def close(self) -> None:
         if tasks := [task for task in (self._asking, self._counting) if task is not None]:
