@@ -61,7 +61,7 @@ unit: $(VENV)/test # Run all fast tests (three minutes)
 newest: build/python # Run the fast tests on Python 3.15 (needs micromamba)
 	$(MAKE) unit REPORT=$@ VENV=build/venv-newest PYTHON=build/python/bin/python
 compiled: $(BUILD)/made .tools/done # Compile the hot path (needs a C compiler), and run its fast and slow tests
-	cd $(BUILD) && EXAMPLES=full ../../$(PYTEST) 3 $(if $(SOAK),--dist loadgroup) -m "not simulation" $(COMPILED_TESTS)
+	cd $(BUILD) && EXAMPLES=full "$(CURDIR)"/$(PYTEST) 3 $(if $(SOAK),--dist loadgroup) -m "not simulation" $(COMPILED_TESTS)
 models: $(VENV)/dev # Run the model checker, the slow simulations, and a sample of `make simulate`
 	EXAMPLES=full $(PYTEST) 2 -m "(slow or hypothesis) and not simulation or sampled" --timeout 1500 $(MODEL_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done # Run the tests of the other folders, among them the end-to-end tests
@@ -100,7 +100,7 @@ breaking: $(VENV)/test # Check that the proto files stay compatible with the fro
 scan: .tools/done # Check the manifests and the Helm chart against Checkov's policies
 	PYTHON=$(PYTHON) deploy/scan.sh
 bench: $(if $(NAME),$(VENV)/benchmark build/compiled/made .venv-proto/done .tools/done) ## Measure the compiled build: NAME=capacity ARGS=--help; without NAME, list the benchmarks
-	@$(if $(NAME),cd build/compiled && ../../$(BIN)/python,$(PYTHON)) -m benchmarks $(NAME) $(ARGS)
+	@$(if $(NAME),cd build/compiled && "$(CURDIR)"/$(BIN)/python,$(PYTHON)) -m benchmarks $(NAME) $(ARGS)
 
 docs: $(VENV)/docs # Build the documentation site in build/site; fails on a broken link
 	$(MKDOCS) build --strict $(SITE:%=--site-dir %)
