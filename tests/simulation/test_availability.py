@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from cacheservice.node.cluster.availability import Availability, Cause, Debouncer, Served
+from cacheservice.node.cluster.availability import Availability, Cause, Debouncer, Problem, Served
 from cacheservice.node.namespaces import Guarantee, JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Increment
 from cacheservice.server.diagnostics.outages import assess
@@ -75,6 +75,11 @@ async def sampled(world: World, node_id: str) -> AsyncIterator[tuple[list[Availa
     await asyncio.sleep(0.01)
     yield raw, shown
     task.cancel()
+
+
+def test_an_awaited_node_is_shown_at_once_unlike_a_silent_one():
+    awaited, silent = Problem(Cause.AWAITED, "n3 restarts", "wait"), Problem(Cause.DOWN, "n2 is silent", "")
+    assert Debouncer().lasting(Availability({}, (awaited, silent)), 0).warnings == (awaited,)
 
 
 def test_the_survivor_of_three_counts_down_and_then_warns() -> None:

@@ -205,9 +205,11 @@ class Soak:
                 earlier.append(said)
                 is_false = set(said["silent"]).difference(running) != set(expected["silent"])
                 (self.complain if is_false else self._log)(f"status says {said}")
-            if said != expected:
+            # While entries still move, the next step would be a second fault.
+            is_settled = said == expected and status["handoff"] is None
+            if not is_settled:
                 time.sleep(1)  # Each call starts a process.
-            return said == expected
+            return is_settled
 
         wait_until(is_true, f"status says {expected}", WAIT_SECONDS)
 

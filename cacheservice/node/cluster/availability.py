@@ -92,7 +92,7 @@ class Availability:
 class Debouncer:
     """Hides a problem until it has lasted for DEBOUNCE_MS. It must see several assessments in that time."""
 
-    _AT_ONCE = (Cause.MISSING_REPLICAS, Cause.CRITICAL_DOMAIN, Cause.FEW_NODES, Cause.DRAINING)
+    _AT_ONCE = (Cause.MISSING_REPLICAS, Cause.CRITICAL_DOMAIN, Cause.FEW_NODES, Cause.DRAINING, Cause.AWAITED)
 
     def __init__(self) -> None:
         # An outage counts from its beginning although its cause changes. The first is the node's start.
