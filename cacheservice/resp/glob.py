@@ -50,11 +50,8 @@ class Glob:
         self._first, *self._middle = [re.compile(b"".join(each.parts), re.DOTALL) for each in segments]
         self._last = self._middle.pop() if self._middle else None
         self._last_bytes = len(segments[-1].parts)
-        self._is_prefix = len(segments) == 2 and segments[0].is_literal and not self._last_bytes
 
     def matches(self, name: bytes) -> bool:
-        if self._is_prefix:
-            return name.startswith(self.prefix)
         if self._last is None:
             return self._first.fullmatch(name) is not None
         end = len(name) - self._last_bytes

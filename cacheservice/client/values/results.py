@@ -112,7 +112,7 @@ class Warmed(NamedTuple):
     """The errors of the first 1,000 keys that failed."""
 
 
-@dataclass(slots=True, unsafe_hash=True)  # A frozen one takes several times as long to make.
+@dataclass(frozen=True, slots=True)
 class EntryInfo(Generic[Value]):
     """An entry in a scan. Durations are in seconds."""
 
