@@ -30,7 +30,8 @@ export function securityOf(tls: TlsOptions | undefined): Security {
     }
     return {
       credentials: credentials.createSsl(...files, {
-        checkServerIdentity: (_, peer) => checkServerIdentity(name, peer),
+        // The application's `channelOptions` may override the name.
+        checkServerIdentity: (asked, peer) => checkServerIdentity(asked === NO_NAME ? name : asked, peer),
       }),
       options: { "grpc.ssl_target_name_override": NO_NAME },
     };
