@@ -91,7 +91,8 @@ test.each([true, false])("Keyv keeps tenants apart, with useKeyPrefix %s", async
     }
   }
   expect([await keyv.set("key", 1), await keyv.delete("key"), await keyv.clear()]).toEqual([false, false, undefined]);
-  expect(errors).toEqual(Array(3).fill(expect.stringMatching(/^tenant must be (set, since "\w+" is not|given)/)));
+  const forKey = 'tenant must be set, since "key" is not shared, got none';
+  expect(errors).toEqual([forKey, forKey, "tenant must be given, got none"]);
   for (const key of ["plan:1", longShared]) expect(await read(key)).toEqual(["all", "all", "all"]);
 });
 

@@ -34,7 +34,7 @@ class Calendar(BaseModel):
     serial: int = Field(default_factory=Random(0).random().__hash__)
     meetings: list[Meeting] = []
     spans: dict[int, Span] = {}
-    shared: tuple[Calendar, ...] = ()
+    shared: tuple["Calendar", ...] = ()  # noqa: UP037 (a quoted name is what is tested)
 
 
 class OwnZone(tzinfo):
