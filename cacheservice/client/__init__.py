@@ -11,6 +11,9 @@ ask. `ClientHost` implements it for a `Client`, and `SyncClientHost` implements 
 `SyncClient`. Ruff's rule SLF001 keeps other modules from a client's private members.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from cacheservice.client.client import Client
 from cacheservice.client.collections.collection import CollectionWrite, Incremented, MembersWrite, Popped
 from cacheservice.client.collections.hash import Hash
@@ -22,12 +25,7 @@ from cacheservice.client.loading.load import recently_changed
 from cacheservice.client.locks import Lock
 from cacheservice.client.near_cache.option import NearCache, NearCacheStats
 from cacheservice.client.scan import Scan, SyncScan
-from cacheservice.client.sync.client import SyncClient
-from cacheservice.client.sync.generated import SyncHash, SyncSortedSet, SyncUnsortedSet, SyncValueList
-from cacheservice.client.sync.locks import SyncLock
-from cacheservice.client.sync.topics import SyncSubscription
 from cacheservice.client.tenants import Tenants
-from cacheservice.client.topics import Subscription, TopicGap, TopicMessage
 from cacheservice.client.values.codecs import Codec, JsonCodec, MsgspecCodec, PickleCodec, ProtobufCodec
 from cacheservice.client.values.results import (
     EntryInfo,
@@ -40,6 +38,13 @@ from cacheservice.client.values.results import (
 )
 from cacheservice.client.values.typed import PydanticCodec
 from cacheservice.util.certificates import Tls
+
+if TYPE_CHECKING:
+    from cacheservice.client.sync.client import SyncClient
+    from cacheservice.client.sync.generated import SyncHash, SyncSortedSet, SyncUnsortedSet, SyncValueList
+    from cacheservice.client.sync.locks import SyncLock
+    from cacheservice.client.sync.topics import SyncSubscription
+    from cacheservice.client.topics import Subscription, TopicGap, TopicMessage
 
 __all__ = [
     "Client",
@@ -86,3 +91,24 @@ __all__ = [
     "Warmed",
     "recently_changed",
 ]
+
+_DEFERRED = {
+    "sync.client": ("SyncClient",),
+    "sync.generated": ("SyncHash", "SyncSortedSet", "SyncUnsortedSet", "SyncValueList"),
+    "sync.locks": ("SyncLock",),
+    "sync.topics": ("SyncSubscription",),
+    "topics": ("Subscription", "TopicGap", "TopicMessage"),
+}
+"""The names that `Client` does not need, by module. They are imported at their first use."""
+
+if not TYPE_CHECKING:  # A type checker would accept any name.
+
+    def __getattr__(name: str) -> type:
+        for module, names in _DEFERRED.items():
+            if name in names:
+                return getattr(import_module(f"{__name__}.{module}"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

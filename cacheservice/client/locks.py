@@ -10,7 +10,6 @@ import asyncio
 import logging
 import math
 import os
-import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from inspect import iscoroutinefunction
@@ -89,7 +88,7 @@ class Claim:
         self._key = key
         self._kind = kind
         self._ttl = ttl
-        self.holder = label + secrets.token_hex(16).encode()
+        self.holder = label + os.urandom(16).hex().encode()
         """Unique even among equal labels, or a repeated release could end a later acquisition."""
         self._longest_ttl = ttl
         self._release_until = math.inf

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from hashlib import sha256
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from numbers import Number
 from pathlib import PurePath
@@ -218,7 +217,13 @@ def bounded(key: str) -> str:
     if len(data) <= _MAX_UNHASHED_BYTES:
         return key
     begin = truncate(key, MAX_SPELLED_BYTES - _HASH_BYTES - len(_HASH_MARK))
-    return f"{begin}{_HASH_MARK}{sha256(data).hexdigest()}"
+    return f"{begin}{_HASH_MARK}{_digest(data)}"
+
+
+def _digest(data: bytes) -> str:
+    import hashlib  # Few keys need it, and it is slow to import.
+
+    return hashlib.sha256(data).hexdigest()
 
 
 def shorten(text: str, max_bytes: int = MAX_SPELLED_BYTES) -> str:
@@ -229,7 +234,7 @@ def shorten(text: str, max_bytes: int = MAX_SPELLED_BYTES) -> str:
     data = text.encode(errors="surrogatepass")
     if len(data) <= longest:
         return text
-    return f"{truncate(text, longest)}#{sha256(data).hexdigest()}"
+    return f"{truncate(text, longest)}#{_digest(data)}"
 
 
 def throwaway_key(key: str) -> str:

@@ -19,13 +19,11 @@ from time import perf_counter
 from types import TracebackType
 from typing import Any, Final
 
-from opentelemetry import context, trace
-from opentelemetry.trace import SpanKind, StatusCode, set_span_in_context
-
 from cacheservice.client.values.results import Outcome
 from cacheservice.telemetry.otel import CALL, SCOPE, Attributes, Telemetry, error_type, server
 
-_PARENT_SPAN = context.create_key("cacheservice.parent_span")
+_PARENT_SPAN: Final = "cacheservice.parent_span"
+"""A key in OpenTelemetry's context."""
 
 
 class Span:
@@ -109,7 +107,7 @@ class ClientTelemetry:
 
         `counts` is by outcome: "hit", "absent", "refresh", "load", "wait" or "failed".
         """
-        span = context.get_value(_PARENT_SPAN)
+        span = None if self._recorder is None else self._recorder.context.get_value(_PARENT_SPAN)
         if isinstance(span, _LoadSpan):
             span.add(counts)
 
@@ -118,6 +116,10 @@ class _Recorder:
     """The process's instruments, bound to the attributes of one client."""
 
     def __init__(self, instruments: Telemetry, target: str) -> None:
+        from opentelemetry import context, trace  # Not at the top; see telemetry/otel.py.
+
+        self.context: Any = context
+        self.trace: Any = trace
         self.instruments = instruments
         self.server = server(target)
         self.active = instruments.active.of(self.server)
@@ -144,7 +146,7 @@ class _RecordedSpan(Span):
         self._name = name
         self._keys: int | None = None
         self._attributes = recorder.attributes(name)
-        self._span: trace.Span = trace.INVALID_SPAN
+        self._span = recorder.trace.INVALID_SPAN
         self._outer_call = CALL.get()
         self._started_at = 0.0
 
@@ -161,8 +163,8 @@ class _RecordedSpan(Span):
     def start(self) -> Span:
         self._recorder.active.add(1)
         self._started_at = perf_counter()
-        tracer = self._recorder.instruments.tracer
-        self._span = tracer.start_span(self._name, kind=SpanKind.CLIENT, attributes=self._attributes)
+        tracer, kind = self._recorder.instruments.tracer, self._recorder.trace.SpanKind.CLIENT
+        self._span = tracer.start_span(self._name, kind=kind, attributes=self._attributes)
         CALL.set(self._span)
         return self
 
@@ -176,7 +178,7 @@ class _RecordedSpan(Span):
     def set_error(self, error: BaseException) -> None:
         self._attributes = {**self._attributes, "error.type": error_type(error)}
         self._span.set_attribute("error.type", error_type(error))
-        self._span.set_status(StatusCode.ERROR)
+        self._span.set_status(self._recorder.trace.StatusCode.ERROR)
 
     def set_outcome(self, outcome: Outcome) -> None:
         self._recorder.reads[outcome].add(1)
@@ -199,12 +201,12 @@ class _ParentSpan(_RecordedSpan):
 
     def start(self) -> Span:
         super().start()
-        inner = set_span_in_context(self._span)
+        context, inner = self._recorder.context, self._recorder.trace.set_span_in_context(self._span)
         self._context_token = context.attach(context.set_value(_PARENT_SPAN, self, inner))
         return self
 
     def end(self) -> None:
-        context.detach(self._context_token)
+        self._recorder.context.detach(self._context_token)
         super().end()
 
 

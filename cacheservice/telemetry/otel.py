@@ -1,6 +1,7 @@
 """Traces and metrics of this process's clients, for the OpenTelemetry SDK that the application sets up.
 
-Only the OpenTelemetry API is used here. Without an SDK, nothing is recorded.
+Only the OpenTelemetry API is used here. Without an SDK, nothing is recorded. The API is slow to import, so
+that is left to the first client that has telemetry.
 """
 
 from __future__ import annotations
@@ -10,15 +11,16 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context, ContextVar, copy_context
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
-
-from opentelemetry import metrics, trace
-from opentelemetry.metrics import CallbackOptions, Observation
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.limits import MAX_TRACE_STATE_BYTES
 from cacheservice.util.address import split_address
+
+if TYPE_CHECKING:
+    from opentelemetry import trace
+    from opentelemetry.metrics import CallbackOptions, Observation
 
 SCOPE = "cacheservice"
 """Name of the tracer and the meter; also the value of `db.system.name`."""
@@ -79,9 +81,9 @@ def trace_of(span: trace.Span) -> Trace | None:
     span_context = span.get_span_context()
     if not span_context.trace_flags.sampled:
         return None
-    ids = trace.format_trace_id(span_context.trace_id), trace.format_span_id(span_context.span_id)
+    ids = f"{span_context.trace_id:032x}-{span_context.span_id:016x}"
     state = shorten_state(span_context.trace_state.to_header()) if span_context.trace_state else ""
-    return Trace(f"00-{ids[0]}-{ids[1]}-{span_context.trace_flags:02x}", state)
+    return Trace(f"00-{ids}-{span_context.trace_flags:02x}", state)
 
 
 def trace_of_call() -> Trace | None:
@@ -139,6 +141,8 @@ class Tally:
         return self._counts.setdefault(labels, Count())
 
     def observe(self, options: CallbackOptions) -> Iterable[Observation]:
+        from opentelemetry.metrics import Observation
+
         del options
         return [Observation(count.value, dict(labels)) for labels, count in list(self._counts.items())]
 
@@ -147,6 +151,8 @@ class Telemetry:
     """The tracer and the instruments, shared by all clients of the process."""
 
     def __init__(self) -> None:
+        from opentelemetry import metrics, trace
+
         self.tracer = trace.get_tracer(SCOPE)
         meter = metrics.get_meter(SCOPE)
         self.duration = meter.create_histogram(
@@ -247,6 +253,8 @@ class Sdk:
 
 def _is_set_up() -> bool:
     """Whether a provider is set that is not one of the API's own, which record nothing."""
+    from opentelemetry import metrics, trace
+
     providers = (trace.get_tracer_provider(), metrics.get_meter_provider())
     modules = (type(provider).__module__ for provider in providers)
     return not all(module.startswith((trace.__name__, metrics.__name__)) for module in modules)

@@ -10,7 +10,6 @@ import operator
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from decimal import Decimal
-from fractions import Fraction
 from typing import Any, Final, TypeAlias
 
 from cacheservice.errors import InvalidArgument, format_key
@@ -135,6 +134,8 @@ def _rounding_error(number: Any, nearest: float) -> int:
         # NumPy and compiled code would compare an integer with a float as two floats.
         error = int(nearest) - operator.index(number)
         return int(error > 0) - int(error < 0)
+    from fractions import Fraction
+
     if not isinstance(number, Decimal | Fraction) or (
         not nearest.is_integer() and math.isfinite(nearest) and Fraction(repr(nearest)) == number
     ):

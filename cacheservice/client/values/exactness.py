@@ -13,9 +13,11 @@ from datetime import MAXYEAR, MINYEAR, date, datetime, time
 from decimal import Decimal
 from functools import partial
 from types import NoneType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
-from zoneinfo import ZoneInfo
+
+if TYPE_CHECKING:
+    from zoneinfo import ZoneInfo
 
 Restorer = Callable[[Any], Any]
 
@@ -40,8 +42,10 @@ def has_iterator(value: Any) -> bool:
 def details_of(written: Any, read: Any) -> Any:
     """Returns what `restorer` needs to make `read` like `written`; None if that is nothing."""
     if isinstance(written, datetime):
+        import zoneinfo
+
         zone = written.tzinfo
-        return zone.key if isinstance(zone, ZoneInfo) and isinstance(read, datetime) else None
+        return zone.key if isinstance(zone, zoneinfo.ZoneInfo) and isinstance(read, datetime) else None
     before, after = _parts(written), _parts(read)
     if before is None or after is None or before.keys() != after.keys() or isinstance(read, set | frozenset):
         return None
@@ -59,7 +63,9 @@ def details_of(written: Any, read: Any) -> Any:
 def restorer(details: Any) -> Restorer:
     """Returns a function that gives a value which was just decoded its details, in place where it can."""
     if isinstance(details, str):
-        return partial(_in_zone, ZoneInfo(details))
+        import zoneinfo
+
+        return partial(_in_zone, zoneinfo.ZoneInfo(details))
     flipped, groups = frozenset(details[0]), [(restorer(inner), names) for inner, names in details[1]]
 
     def flip(value: Any) -> Any:
@@ -134,7 +140,9 @@ def _zone_of(moment: datetime | time) -> object:
     zone = moment.tzinfo
     if zone is not None and (offset := zone.utcoffset(None)) is not None:
         return offset
-    return (isinstance(zone, ZoneInfo) and zone.key) or zone
+    import zoneinfo
+
+    return (isinstance(zone, zoneinfo.ZoneInfo) and zone.key) or zone
 
 
 def _is_model(kind: type) -> bool:

@@ -7,11 +7,8 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING
 from functools import lru_cache
-from hashlib import sha256
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Generic, Literal, Union, get_args, get_origin, get_type_hints
-
-from typing_extensions import is_typeddict
 
 from cacheservice.client.values.codecs import (
     Codec,
@@ -152,6 +149,8 @@ def _structure(kind: Any) -> tuple[str, bool]:
 
     Also returns whether the type has times, or models with fields that may be unset.
     """
+    from hashlib import sha256
+
     from pydantic.json_schema import GenerateJsonSchema
 
     has_details = False
@@ -260,6 +259,8 @@ def _is_json(kind: Any, enclosing: tuple[Any, ...] = ()) -> bool:
         return all(_is_json(part, enclosing) for part in parts)
     if origin is Literal:
         return all(type(part) in _JSON_SCALARS for part in parts)
+    from typing_extensions import is_typeddict
+
     if is_typeddict(kind) and kind not in enclosing:
         try:
             return all(_is_json(part, (*enclosing, kind)) for part in get_type_hints(kind).values())
