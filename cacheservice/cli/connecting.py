@@ -78,7 +78,9 @@ def open_client(targets: Sequence[str], *, timeout: float = 5.0) -> Client:
 
     The default timeout, in seconds, is longer than an application's, so that commands work on busy nodes.
     """
-    return ClientHost(Client(targets, timeout=timeout, tls=current_tls())).view(STORED)
+    # An SDK can only come from a wrapper such as opentelemetry-instrument, or from a module of the user.
+    telemetry = "opentelemetry" in sys.modules
+    return ClientHost(Client(targets, timeout=timeout, telemetry=telemetry, tls=current_tls())).view(STORED)
 
 
 def current_tls() -> Tls | None:

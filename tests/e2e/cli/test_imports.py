@@ -1,0 +1,57 @@
+"""Short commands spend most of their time on imports, so they must not import what they do not use."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from cacheservice.testing import LocalCluster
+
+HEAVY = {
+    "cacheservice.client.loading.decorator",
+    "cacheservice.client.sync",
+    "cacheservice.client.topics",
+    "cacheservice.node",
+    "cacheservice.server",
+    "cacheservice.tools",
+    "fractions",
+    "grpc",
+    "hashlib",
+    "importlib.metadata",
+    "opentelemetry",
+    "pydantic",
+    "rich",
+    "typing_extensions",
+    "uvloop",
+    "zoneinfo",
+}
+PROGRAM = """
+import atexit, sys
+from cacheservice.__main__ import main
+
+atexit.register(lambda: print(*sys.modules, file=sys.stderr))
+main()
+"""
+
+
+@pytest.fixture(scope="module")
+def target() -> Iterator[str]:
+    with LocalCluster(1) as cluster:
+        yield cluster.addresses[0]
+
+
+@pytest.mark.parametrize("line", ["get k", "set k v --ttl 5m", "incr n", "delete k", "scan k --json"])
+def test_a_short_command_imports_no_heavy_module(target: str, line: str) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM, *line.split(), "--target", target],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    )
+    imported = set(done.stderr.splitlines()[-1].split())
+    assert "cacheservice.cli.entries" in imported
+    assert not imported & HEAVY
