@@ -22,13 +22,15 @@ T_co = TypeVar("T_co", covariant=True)
 class Deferred(Generic[T_co]):
     """A result that is available once `work` is done. `steps` convert that future's value, in order."""
 
-    __slots__ = ("steps", "work")
+    __slots__ = ("steps", "waits_apart", "work")
 
     def __init__(
         self, work: EagerFuture[Any] | Future[Any], steps: tuple[Callable[[Any], Any], ...] = ()
     ) -> None:
         self.work: EagerFuture[Any] = work if isinstance(work, EagerFuture) else EagerFuture(work)
         self.steps = steps
+        self.waits_apart = False
+        """Whether it may wait long for a reason of its own, so that no other request must wait for it."""
 
     @property
     def future(self) -> Future[Any]:
@@ -57,5 +59,7 @@ MaybeDeferred: TypeAlias = T | Deferred[T]
 def then(pending: MaybeDeferred[T], step: Callable[[T], U]) -> MaybeDeferred[U]:
     """Applies `step` to a result: at once, or when the deferred result is read."""
     if isinstance(pending, Deferred):
-        return Deferred(pending.work, (*pending.steps, step))
+        following: Deferred[U] = Deferred(pending.work, (*pending.steps, step))
+        following.waits_apart = pending.waits_apart
+        return following
     return step(pending)

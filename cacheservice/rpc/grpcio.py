@@ -367,6 +367,8 @@ class _PipelinedCall:
         self._arrivals = arrivals
         self._require_caller = require_caller
         self._in_flight: set[asyncio.Future[Any]] = set()
+        self._apart: set[asyncio.Future[Any]] = set()
+        """Those in flight that have `PendingResponse.waits_apart`."""
         self._unsent: deque[bytes] = deque()
         self._progress = asyncio.Event()
         self._pipeline: Pipeline = method.handler(self)
@@ -390,7 +392,7 @@ class _PipelinedCall:
             while (message := await self._read(stopping)) is not None:
                 arrived = self._arrivals.arrival_time()
                 for request in self._requests_in(message):
-                    await self._write_until(lambda: len(self._in_flight) < MAX_IN_FLIGHT)
+                    await self._write_until(lambda: len(self._in_flight) - len(self._apart) < MAX_IN_FLIGHT)
                     await self._require_caller()
                     self._begin(request, arrived)
             await self._write_until(lambda: not self._in_flight)
@@ -444,10 +446,13 @@ class _PipelinedCall:
             return
         build = response.build if tracker is None else tracker.defer(request, response.build, arrived, waited)
         self._in_flight.add(response.future)
+        if response.waits_apart:
+            self._apart.add(response.future)
         response.future.add_done_callback(partial(self._complete, build))
 
     def _complete(self, build: Callable[[], bytes], future: asyncio.Future[Any]) -> None:
         self._in_flight.discard(future)
+        self._apart.discard(future)
         self._progress.set()
         try:
             with suppress(asyncio.CancelledError):

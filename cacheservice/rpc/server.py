@@ -155,6 +155,8 @@ class PendingResponse:
     def __init__(self, work: EagerFuture[Any] | asyncio.Future[Any], build: Callable[[], Any]) -> None:
         self.work: EagerFuture[Any] = work if isinstance(work, EagerFuture) else EagerFuture(work)
         self.build = build
+        self.waits_apart = False
+        """Whether its stream's limit on pending responses leaves it out. The servicer must bound those."""
         self._observers: list[CallObserver] | None = None
 
     @property

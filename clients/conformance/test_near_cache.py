@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from cacheservice.node.operations import Get
+from cacheservice.rpc.builtin.pipelines import MAX_IN_FLIGHT
 from cacheservice.testing import LocalCluster
 from clients.conformance.adapter import polling
 from clients.conformance.stored import HOUR_MS
@@ -250,6 +251,13 @@ async def test_a_write_that_waits_delays_no_other_namespace(client, cluster):
             await asyncio.gather(*(client("delete", key=key) for key in keys))
             await asyncio.gather(*(client("set", key=key, value=1) for key in keys))
             waiting.append(client("delete", key=held))
+        for _ in range(MAX_IN_FLIGHT):  # Each is a batch of its own.
+            before = node.near_caches.waits
+            waiting.append(client("delete", key=held))
+            async for _ in polling(0.001):
+                if node.near_caches.waits > before:
+                    break
+        await asyncio.gather(*(client("set", key=key, value=2) for key in keys))
         assert not any(call.done() for call in waiting)
     finally:
         holder.release()

@@ -18,6 +18,7 @@ them a call gets RESOURCE_EXHAUSTED, unless the table says otherwise:
     watch events             32 MiB; the oldest become a gap
     topic messages           64 MiB, or 8 times max_value_bytes if that is more; the oldest become a gap
     lease waiters            half of max_in_flight; a plain read is answered without waiting
+    near caches' writes      half of max_in_flight, which their namespaces share as applications do
     near caches              64 MiB; a further one keeps no copies
     holders of keys          64 MiB; the oldest copies are recalled
     tracking clients         64 MiB; a near cache behind a proxy serves no copies

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from cacheservice.errors import RETRY_KEY, CacheServiceError, NotReady, OutcomeUnknown
+from cacheservice.keys import namespace_of
 from cacheservice.node.cluster.peers import RequestBudget
 from cacheservice.node.deferred import Deferred, MaybeDeferred
 from cacheservice.node.namespaces import Namespaces
@@ -38,6 +39,15 @@ def after_recalls(
     return Deferred(done, (partial(_results, shard, namespaces, operations, results),))
 
 
+def waiting_namespace(namespaces: Namespaces, operations: Sequence[Operation]) -> str:
+    """Returns the first namespace, with its colon, whose recalls the operations may wait for; or ""."""
+    for operation in operations:
+        for key in _written_keys(operation):
+            if namespaces.of(key).near_cache:
+                return namespace_of(key) + ":"
+    return ""
+
+
 def _written_keys(operation: Operation) -> list[str]:
     if isinstance(operation, Transaction):
         return list(operation.writes)
@@ -62,8 +72,7 @@ def _results(
 ) -> list[Result]:
     results = committed.result() if isinstance(committed, Deferred) else committed
     for row, operation in enumerate(() if has_passed else operations):
-        is_exact = any(namespaces.of(key).near_cache for key in _written_keys(operation))
-        if is_exact and not isinstance(results[row], CacheServiceError):
+        if waiting_namespace(namespaces, (operation,)) and not isinstance(results[row], CacheServiceError):
             results[row] = _too_early(shard, operation)
     return results
 

@@ -231,7 +231,7 @@ class Coordinator:
                     self.spawn(self._forwarder.execute([revoke], timeout_ms=ROUND_MS))
 
     def _queue_pop(self, pop: WriteCollection, timeout_ms: int) -> MaybeDeferred[list[Result]]:
-        primary = self._ownership.primary_of(pop.key)
+        primary = self._ownership.primary_of(pop.key) + self._namespaces.wait_class(pop.key)
         if self._pop_queues.try_enter(primary):
             return self._begin_pop(primary, pop, timeout_ms)
         budget = self._router.new_budget(timeout_ms, MAX_HOPS)
@@ -360,7 +360,7 @@ class Coordinator:
             return None
         if ownership.is_strict(key) or (shard.disk.has_journal and self._namespaces.awaits_disk(key)):
             return None
-        if kind != READ and self._primary.barrier.is_on and self._namespaces.of(key).near_cache:
+        if self._primary.waiting_namespace(operations):
             return None
         holders = ownership.holders(key)
         if holders.primary != self._router.node_id:

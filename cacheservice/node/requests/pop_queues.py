@@ -33,7 +33,7 @@ class _Queue:
 
 
 class PopQueues:
-    """Has a queue for each primary with pops in flight. Whoever has entered it must `leave`."""
+    """Has a queue for each primary and wait class with pops in flight. Whoever enters one must `leave`."""
 
     def __init__(self) -> None:
         self._queues: dict[str, _Queue] = {}

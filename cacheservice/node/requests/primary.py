@@ -66,7 +66,7 @@ from cacheservice.node.replication.forked_writes import contested
 from cacheservice.node.replication.replicator import Replicator
 from cacheservice.node.replication.takeover import Acks, Reroute, Takeover
 from cacheservice.node.replication.window import SMALL_BYTES, Window
-from cacheservice.node.requests.barrier import after_recalls
+from cacheservice.node.requests.barrier import after_recalls, waiting_namespace
 from cacheservice.node.requests.lock_guard import LockGuard
 from cacheservice.node.requests.routing import MAX_HOPS, mark_as_retry
 from cacheservice.node.requests.window_queue import Part
@@ -316,6 +316,10 @@ class Primary:
                 self._add_confirmations(applied, position)
         applied.charge += room.used - room.written
         return self._after_recalls(applied.budget, applied.operations, self._commit_results(applied))
+
+    def waiting_namespace(self, operations: Sequence[Operation]) -> str:
+        """Returns the namespace whose `RecallBarrier` may delay the operations on their primary, or ""."""
+        return waiting_namespace(self._namespaces, operations) if self.barrier.is_on else ""
 
     def _after_recalls(
         self, budget: RequestBudget, operations: Sequence[Operation], results: MaybeDeferred[list[Result]]

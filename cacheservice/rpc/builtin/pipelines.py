@@ -108,6 +108,8 @@ class PipelinedCall:
         self._left_in_turn = REQUESTS_PER_TURN
         self._turn_began = 0.0
         self._in_flight = 0
+        self._apart = 0
+        """How many of those in flight have `PendingResponse.waits_apart`."""
         self._is_last = False
         """Whether no more requests will arrive, or be read."""
         self._is_open = True
@@ -214,7 +216,7 @@ class PipelinedCall:
             self.end(DONE)
 
     def _is_full(self) -> bool:
-        return self._in_flight >= MAX_IN_FLIGHT or self._stream.is_behind(MAX_UNSENT_BYTES)
+        return self._in_flight - self._apart >= MAX_IN_FLIGHT or self._stream.is_behind(MAX_UNSENT_BYTES)
 
     def _must_yield(self) -> bool:
         return self._left_in_turn <= 0 or self._step_queue.is_turn_full
@@ -239,10 +241,11 @@ class PipelinedCall:
         if large is not None:
             large.retain_until(response.work)
         self._in_flight += 1
+        self._apart += response.waits_apart
         build = response.build
         if tracker is not None:
             build = tracker.defer(request, build, arrived, waited)
-        response.work.when_done(partial(self._finished, build, is_alone))
+        response.work.when_done(partial(self._finished, build, is_alone, response.waits_apart))
 
     def _pause(self) -> None:
         """Stops reading messages. Those read after the pause count as having arrived at its start."""
@@ -268,8 +271,9 @@ class PipelinedCall:
         self._left_in_turn = REQUESTS_PER_TURN
         self._start_requests()
 
-    def _finished(self, build: Callable[[], bytes], is_alone: bool, _: object) -> None:
+    def _finished(self, build: Callable[[], bytes], is_alone: bool, was_apart: bool, _: object) -> None:
         self._in_flight -= 1
+        self._apart -= was_apart
         try:
             message = build()
             if self._is_open:

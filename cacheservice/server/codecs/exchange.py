@@ -59,7 +59,9 @@ def pending_response(
         except Exception:
             return encode_error(internal_error())
 
-    return PendingResponse(deferred.work, build)
+    response = PendingResponse(deferred.work, build)
+    response.waits_apart = deferred.waits_apart
+    return response
 
 
 class ReceiveLimit:

@@ -84,7 +84,7 @@ class PeerServicer:
             "notices": Call(exchange.notices),
             "hints": Call(exchange.hints),
             "reading": Call(exchange.reading),
-            "invalidate": Call(exchange.in_task(self._invalidate)),
+            "invalidate": Call(exchange.in_task(self._invalidate, waits_apart=node.near_caches.is_on)),
             "missed": Call(exchange.in_task(self._missed)),
             "offer": Call(exchange.in_task(self._offer)),
             "agree": Call(exchange.agree),

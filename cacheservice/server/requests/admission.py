@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 from urllib.parse import quote
 
-from cacheservice.errors import NotReady, Overloaded
+from cacheservice.errors import NotReady, Overloaded, format_key
 from cacheservice.node.deferred import Deferred
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budget
 from cacheservice.rpc.server import OVERLOAD_RETRY_MS, CallCheck, Identity
@@ -35,6 +35,7 @@ class Admission:
     """Admits requests once the node has joined its cluster, and at most `limit` at a time.
 
     Each request is charged to an account, and `Budget.room` keeps one application from using the whole limit.
+    Writes that may wait for near caches get half of it, which their namespaces share in the same way.
     """
 
     def __init__(self, limit: int) -> None:
@@ -42,6 +43,7 @@ class Admission:
         self.closed_because = "it has not joined its cluster yet"
         self.refused = 0
         self._in_flight = Budget("requests in flight", limit)
+        self._waiting = Budget("writes that may wait for near caches", (limit + 1) // 2)
 
     @property
     def count(self) -> int:
@@ -66,8 +68,25 @@ class Admission:
             reason = f"{account} has {budget.held[account]} requests in flight, its share of max_in_flight"
         else:
             return
+        self._refuse(reason)
+
+    def check_waiting(self, namespace: str) -> None:
+        """Raises Overloaded if too many writes of the namespace may be waiting for near caches."""
+        held = self._waiting.held.get(namespace, 0)
+        if held and self._waiting.room(namespace) <= 0:
+            self._refuse(
+                f"{held} writes of {format_key(namespace)} are in flight, its share of max_in_flight"
+            )
+
+    def _refuse(self, reason: str) -> None:
         self.refused += 1
         raise Overloaded(reason, retry_after_ms=str(OVERLOAD_RETRY_MS))
+
+    def hold_waiting(self, done: Deferred[Any], namespace: str) -> None:
+        """Counts a write that has passed `check_waiting`. This bounds it in place of its stream's limit."""
+        self._waiting.charge(namespace, 1)
+        done.release_at_end(self._waiting, namespace)
+        done.waits_apart = True
 
     def hold_until(self, done: Deferred[Any], account: str = UNRESTRICTED) -> None:
         """Counts a request that has passed `check` as in flight, until its work is done or cancelled."""
