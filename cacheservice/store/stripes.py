@@ -28,17 +28,18 @@ _PLACE_WIDTH: Final = _HASHES // _PLACES
 _MAX_SEGMENTS: Final = 4
 """Number of segments into which a range may be split before it is begun again, in narrower ranges."""
 STEP_ENTRIES: Final = 32
-"""Number of entries found after which a step begins no further stripe."""
+"""Number of entries for one step, unless the caller does little with each."""
 
 
 def next_stripes(
-    stores: list[Store], prefix: str, cursor: int, only: Store | None = None
+    stores: list[Store], prefix: str, cursor: int, only: Store | None = None, enough: int = STEP_ENTRIES
 ) -> tuple[int, list[tuple[str, bytes]]]:
     """Returns the next cursor, and some keys with the prefix and their entries, including dead ones.
 
     The first cursor is 0, and 0 follows the last. A call looks at about one segment at most. An entry that
     exists all the time comes once, or again if the store has grown eightfold between two calls. `only` is
-    the store that has all keys with the prefix, if that is known; the others are then skipped.
+    the store that has all keys with the prefix, if that is known; the others are then skipped. A call
+    begins no further stripe once it has found `enough` entries.
     """
     number, stripe = cursor // (_PLACES * _STRIPES), cursor % _STRIPES
     found: list[tuple[str, bytes]] = []
@@ -54,7 +55,7 @@ def next_stripes(
     if not 0 < width <= _MAX_SEGMENTS * fitting:
         stripe, width = 0, min(fitting, start & -start) if start else fitting
     encoded = prefix.encode()
-    while stripe < _STRIPES and len(found) < STEP_ENTRIES:
+    while stripe < _STRIPES and len(found) < enough:
         _add_stripe(found, store, encoded, start, start + width, stripe)
         stripe += 1
     place = number * _HASHES + start + (width if stripe == _STRIPES else width // 2)
@@ -69,9 +70,12 @@ def _add_stripe(
     while place < end:
         segment = store.segment_at(place, _HASH_BITS)
         width = _HASHES >> segment.depth
-        for key, packed in store.valid(segment.table.items_by_hash(stripe, _STRIPES, prefix)):
-            if width <= end - start or start <= _leading_bits(key) < end:
-                found.append((key, packed))
+        items = store.valid(segment.table.items_by_hash(stripe, _STRIPES, prefix))
+        found += (
+            items
+            if width <= end - start
+            else [each for each in items if start <= _leading_bits(each[0]) < end]
+        )
         place += width
 
 

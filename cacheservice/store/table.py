@@ -155,17 +155,25 @@ class Table:
 
         `modulus` is a power of two, at most 2**FINGERPRINT_BITS.
         """
-        items: list[tuple[str, bytes]] = []
+        slots = vec[i64]()
         rows, bucket = self._rows, remainder & self._mask
         while bucket <= self._mask:
             slot: int = self._buckets[bucket]
             while slot:
                 bits: int = rows[slot * _FIELDS + _HASH]
-                if bits & modulus - 1 == remainder and (key := self._encoded_key(slot)).startswith(prefix):
-                    items.append((key.decode(), self.packed(slot)))
+                if bits & modulus - 1 == remainder and i64(rows[slot * _FIELDS + _KEY_SIZE]) >= len(prefix):
+                    slots = append(slots, slot)
                 slot = rows[slot * _FIELDS + _NEXT]
             bucket += modulus
-        return items
+        pages = [self._pages[each >> PAGE_SHIFT] for each in slots]
+        starts = vec[i64]([i64(rows[each * _FIELDS + _START]) for each in slots])
+        for i, page in enumerate(pages):  # A short loop, so that the cache misses overlap.
+            _prefetch(page, starts[i], 1 if prefix else 2 * _CACHE_LINE_BYTES)
+        return [
+            (self.key(slots[i]), self.packed(slots[i]))
+            for i, page in enumerate(pages)
+            if _has_at(page, starts[i], prefix)
+        ]
 
     def _encoded_key(self, slot: int) -> bytes:
         row = slot * _FIELDS

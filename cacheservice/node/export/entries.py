@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final
 
 from cacheservice.limits import PIECE_BYTES, PIECE_ELEMENTS
 from cacheservice.node.cluster.ownership import Ownership
@@ -26,16 +26,17 @@ from cacheservice.store.entry import (
     value_start,
 )
 
-FRAMING_BYTES = 128
+FRAMING_BYTES: Final = 128
 
 
-class Listed(NamedTuple):
-    key: str
-    held: Packed | CompressedEntry
-    held_bytes: int
-    """Stored size of the value, with the contents of a large collection."""
-    now: int
-    """When the entry was read, as of Clock.now_ms."""
+class Listed:
+    def __init__(self, key: str, held: Packed | CompressedEntry, held_bytes: int, now: int) -> None:
+        self.key = key
+        self.held = held
+        self.held_bytes = held_bytes
+        """Stored size of the value, with the contents of a large collection."""
+        self.now = now
+        """When the entry was read, as of Clock.now_ms."""
 
 
 def entry_of(listed: Listed) -> Entry:
@@ -67,12 +68,26 @@ class EntryPage:
     def add(self, found: dict[bytes, bytes], start: bytes, end: bytes, now: int) -> bytes:
         """Adds all stored entries of a range. Returns `end`, or where to resume if they do not fit."""
         dead = dead_before(now + 1)
-        for order in sorted(sort_key(start[0], key) for key, stored in found.items() if stored >= dead):
+        if self.rows + len(found) <= self._max_rows and self._add_all(found, dead, now):
+            return end
+        for order in sorted([sort_key(start[0], key) for key, stored in found.items() if stored >= dead]):
             key = order[POINT_BYTES:]
             self._offer(key, found[key], now)
             if self.is_full:
                 return order
         return end
+
+    def _add_all(self, found: dict[bytes, bytes], dead: bytes, now: int) -> bool:
+        """Adds the entries if all of them fit, which saves sorting them. Returns whether they did."""
+        rows, room = self.rows, self._room
+        for key, stored in found.items():
+            if stored >= dead:
+                self._offer(key, stored, now)
+                if self.is_full:
+                    del self.entries[rows:]
+                    self._room, self.is_full = room, False
+                    return False
+        return True
 
     def takes(self, _stored: bytes, _now: int, /) -> bool:
         return True
@@ -105,16 +120,28 @@ class EntryPage:
         return ()
 
 
-def own_keys(
-    found: list[tuple[str, bytes]], ownership: Ownership, node_id: str, now: int
-) -> list[tuple[str, str]]:
-    """Returns the key and kind of each fresh entry of which the node is the primary."""
-    keys: list[tuple[str, str]] = []
-    dead = dead_before(now + 1)
-    for key, stored in found:
-        if stored >= dead and (kind := fresh_kind(stored, now)) and ownership.holders(key).primary == node_id:
-            keys.append((key, kind))
-    return keys
+class Keys:
+    """The keys of a page at an integer cursor."""
+
+    def __init__(self) -> None:
+        self.keys: list[str] = []
+        self.kinds: dict[str, str] = {}
+        """The kinds of those that are collections."""
+        self.size = 0
+        """Bytes that they take in a message, at most."""
+
+    def add(self, key: str, kind: str = "value") -> None:
+        self.keys.append(key)
+        self.size += FRAMING_BYTES + (len(key) if key.isascii() else len(key.encode()))
+        if kind != "value":
+            self.kinds[key] = kind
+
+    def add_own(self, found: list[tuple[str, bytes]], ownership: Ownership, node_id: str, now: int) -> None:
+        """Adds the keys of the fresh entries of which the node is the primary."""
+        dead = dead_before(now + 1)
+        for key, stored in found:
+            if stored >= dead and (kind := fresh_kind(stored, now)) and ownership.primary_of(key) == node_id:
+                self.add(key, kind)
 
 
 def fresh_kind(stored: bytes, now: int) -> str:

@@ -24,7 +24,7 @@ from cacheservice.driver.v1.driver_pb2 import ScanResponse
 from cacheservice.errors import CacheServiceError, InvalidArgument, NotReady, OutcomeUnknown
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.export.entries import EntryPage
+from cacheservice.node.export.entries import EntryPage, Keys
 from cacheservice.node.export.exporter import Cursor
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.node import Node
@@ -33,6 +33,7 @@ from cacheservice.server.codecs import decode, encode
 from cacheservice.server.codecs import export as codec
 from cacheservice.server.listing.export import PAGE_BYTES, from_primary, page_timeout_ms
 from cacheservice.server.peers.transport import GrpcTransport
+from cacheservice.util.steps import Steps, chunks
 from cacheservice.v1.cache_pb2 import ScanRequest
 
 T = TypeVar("T")
@@ -43,6 +44,7 @@ MAX_PATTERNS = 4
 MAX_REPEATS = 2
 """Number of times that the rpc starts over. After that, it reports that entries may be missing."""
 _CURSOR_DIGITS = 20
+_KEYS_PER_STEP = 128
 _FINGERPRINTS = 1 << 19
 """Number of values that the configuration's fingerprint in an integer cursor can have.
 
@@ -275,23 +277,22 @@ class ClusterScan:
         """
         (prefix, rows), listing, page = decode.page_of_scan(request), self._node.listing, ScanResponse()
         await listing.configuration(self._node.now_ms() + timeout_ms // 2)
-        orphans, add = self._node.orphans, page.entries.add
+        orphans, found = self._node.orphans, Keys()
         if prunes:
             return ScanResponse(
                 next_page_token=str(await orphans.prune(prefix, term, position, timeout_ms) or "")
             )
-
-        def add_key(key: str, kind: str) -> None:
-            add(key=key, collection="" if kind == "value" else kind)
-
         if self._node.shard.is_restoring(prefix) and await listing.is_primary_of_any(prefix):
             page.unreachable.append(self._node.node_id)
         matches = _matcher(request) if request.patterns else None
         if not request.read_only:
             orphans.before_page(prefix)
-        position = await listing.fill(add_key, prefix, term, position, rows, self._max_bytes, matches)
+        position = await listing.fill(found, prefix, term, position, rows, self._max_bytes, matches)
         if not request.read_only:
             await orphans.await_in_flight(prefix)
+        async for keys in Steps(self._scheduler, "scan", chunks(found.keys, _KEYS_PER_STEP)):
+            for key in keys:
+                page.entries.add(key=key, collection=found.kinds.get(key))
         page.next_page_token = str(position or "")
         return page
 

@@ -75,3 +75,10 @@ def test_any_cursor_leads_to_the_end() -> None:
     stores, random = [store_of([f"k:{number}" for number in range(50)])], Random(1)
     for cursor in [*range(70), 1 << 22, 1 << 80, *(random.randrange(1 << 22) for _ in range(10))]:
         assert len(steps_from(stores, cursor)) < 25
+
+
+def test_a_prefix_does_not_match_beyond_the_end_of_a_key() -> None:
+    store = Store(1 << 30)
+    store.set("k", pack_plain(b"", 1, 0, 1_000))  # The entry follows its key, and begins with a zero.
+    assert len(next_stripes([store], "k", 0)[1]) == 1
+    assert next_stripes([store], "k\0", 0) == (0, [])

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cacheservice.errors import NotReady
-from cacheservice.node.export.entries import EntryPage
-from cacheservice.node.export.index import bound_at
+from cacheservice.node.export.entries import EntryPage, Keys
+from cacheservice.node.export.index import bound_at, sort_key
 from cacheservice.node.export.listing import STEPS_PER_PAGE
 from cacheservice.node.node import Node
 from cacheservice.node.shard.events import Lost
@@ -21,9 +21,9 @@ def empty_page(node: Node, rows: int = 100, size: int = 1 << 20, *, with_values:
 
 
 async def listed(node: Node, term: int = 0) -> list[str]:
-    kinds: dict[str, str] = {}
-    await node.listing.fill(kinds.__setitem__, "", term or node.ownership.term, 0, 100, 1 << 20)
-    return list(kinds)
+    page = Keys()
+    await node.listing.fill(page, "", term or node.ownership.term, 0, 100, 1 << 20)
+    return page.keys
 
 
 @pytest.mark.parametrize(
@@ -62,15 +62,15 @@ async def test_a_page_ends_when_it_has_looked_through_enough(
     node = cluster.nodes["n1"]
     for number in range(4 * STEPS_PER_PAGE + 1):
         node.shard.store.set(f"key:{number}", pack(Entry(b"", 1, 0)))
-    assert await node.listing.fill(print, "other", node.ownership.term, 0, 100, 1 << 20)
+    assert await node.listing.fill(Keys(), "other", node.ownership.term, 0, 100, 1 << 20)
 
 
 async def test_a_page_of_keys_costs_by_its_size(cluster: Cluster) -> None:
-    node, kinds = cluster.nodes["n1"], dict[str, str]()
+    node, page = cluster.nodes["n1"], Keys()
     keys = [key for number in range(4_000) if node.ownership.is_primary(key := f"key:{number}")]
     node.shard.store.set_many([(key, pack(Entry(b"", 1, 0))) for key in keys])
-    assert await node.listing.fill(kinds.__setitem__, "", node.ownership.term, 0, 100, 1 << 20)
-    assert 100 <= len(kinds) < 200
+    assert await node.listing.fill(page, "", node.ownership.term, 0, 100, 1 << 20)
+    assert 100 <= len(page.keys) < 200
     assert 2 <= node.shard.scheduler.stats["scan"].steps + 1 <= 5
 
 
@@ -128,3 +128,15 @@ async def test_an_excluded_node_does_not_vouch_for_the_time_of_a_missed_write(cl
     await cluster.until(lambda: first.now_ms() > written_at)
     heartbeat = first.events.alive()
     assert heartbeat.at_ms - heartbeat.unconfirmed_ms <= written_at
+
+
+@pytest.mark.parametrize(("rows", "size"), [(7, 1 << 20), (100, 4_000)], ids=["rows", "bytes"])
+async def test_a_range_that_is_cut_resumes_with_the_rest(cluster: Cluster, rows: int, size: int) -> None:
+    found = {b"key:%d" % number: pack(Entry(bytes(1_000), 1, 0)) for number in range(20)}
+    start, end, keys = bound_at(0), bound_at(1 << 64), []
+    while start < end:
+        page = empty_page(cluster.nodes["n1"], rows, size)
+        rest = {key: stored for key, stored in found.items() if sort_key(0, key) >= start}
+        start = page.add(rest, start, end, 0)
+        keys += [each.key.encode() for each in page.entries]
+    assert sorted(keys) == sorted(found)
