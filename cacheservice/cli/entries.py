@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from itertools import batched
 from typing import Annotated, Any
 
 import typer
@@ -23,6 +24,7 @@ from cacheservice.cli.output import (
     duration_parser,
     fail,
     hint,
+    json_text,
     pluralize,
     print_json,
     printable,
@@ -30,10 +32,11 @@ from cacheservice.cli.output import (
     split_targets,
 )
 from cacheservice.cli.redis_hints import pattern_hint
+from cacheservice.cli.scanning import Pages
 from cacheservice.cli.values import Collection, cell_text, expand, read_collection, terminal_text, value_json
-from cacheservice.client import Client, EntryInfo, Invalidated, Lookup, Outcome, SetResult
+from cacheservice.client import Client, Invalidated, Lookup, Outcome, SetResult
 from cacheservice.client.flushing import send_flush
-from cacheservice.driver.v1.driver_pb2 import WatchRequest, WatchResponse
+from cacheservice.driver.v1.driver_pb2 import EntryInfo, WatchRequest, WatchResponse
 from cacheservice.errors import CacheServiceError, InvalidArgument, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_FLUSH_SECONDS
 from cacheservice.rpc.channel import CallFailed
@@ -47,6 +50,7 @@ Raw = Annotated[bool, typer.Option("--raw", help="Do not decompress values that 
 
 _COUNTED_ROWS = 20
 """On a terminal, `get` tells the number of elements if there are more than this."""
+_LINES_PER_WRITE = 64
 _FLUSH = "flush --cluster-id ID"
 _SCAN_TIMEOUT_SECONDS = 60.0
 """Timeout of scans and invalidations, which visit every entry and may wait for unreachable nodes."""
@@ -142,16 +146,17 @@ def inspect(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> No
 
     async def work() -> EntryInfo | None:
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
-            found = client.scan(key)
-            async for entry in found:
-                if entry.key == key:
-                    return entry
-            _exit_if_unreachable(found.unreachable)
+            pages = Pages(client, key)
+            while pages.has_more:
+                for entry in await pages.next():
+                    if entry.key == key:
+                        return entry
+            _exit_if_unreachable(pages.unreachable)
             return None
 
     entry = run(work())
     if json:
-        print_json(entry and _entry_json(entry))
+        print_json(None if entry is None else _entry_json(entry))
     elif entry is None:
         _print_miss(key)
     else:
@@ -160,15 +165,16 @@ def inspect(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> No
 
 
 def _entry_facts(entry: EntryInfo) -> dict[str, str]:
-    compressed = f" ({entry.held_size:,} in memory)" if 0 < entry.held_size < entry.size else ""
-    stale = f", then served stale for {format_duration(entry.stale)}" if entry.stale else ""
-    expires = f"in {format_duration(entry.ttl)}{stale}" if entry.ttl else "never"
+    ttl, expired, stale_seconds = entry.ttl_seconds, entry.expired_seconds, entry.stale_seconds
+    compressed = f" ({entry.held_bytes:,} in memory)" if 0 < entry.held_bytes < entry.value_bytes else ""
+    stale = f", then served stale for {format_duration(stale_seconds)}" if stale_seconds else ""
+    expires = f"in {format_duration(ttl)}{stale}" if ttl else "never"
     return {
         "type": "cached absence" if entry.absent else entry.collection.replace("_", " ") or "value",
-        "size": pluralize(entry.size, "byte") + compressed,
+        "size": pluralize(entry.value_bytes, "byte") + compressed,
         **({"elements": f"{entry.element_count:,}"} if entry.collection else {}),
-        "expires": f"{format_duration(entry.expired)} ago{stale}" if entry.expired else expires,
-        "written": f"{format_duration(entry.age)} ago",
+        "expires": f"{format_duration(expired)} ago{stale}" if expired else expires,
+        "written": f"{format_duration(entry.age_seconds)} ago",
         "tags": ", ".join(map(printable, entry.tags)) or "(none)",
         "version": str(entry.version),
     }
@@ -428,27 +434,35 @@ def scan(
 
     start = prefix or key_prefix or ""
 
-    async def work() -> tuple[str, ...]:
+    is_terminal = sys.stdout.isatty()
+
+    def json_line(entry: EntryInfo, content: bytes | Collection | None = None) -> str:
+        return json_text(_entry_json(entry, content), is_terminal=is_terminal) + "\n"
+
+    line_of: Callable[..., str] = json_line if json else partial(_entry_line, tags)
+
+    async def work() -> Sequence[str]:
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
-            found = client.scan(start, values=values)
-            shown = 0
-            async for entry in found:
-                if tag is not None and tag not in entry.tags:
-                    continue
-                if not shown and not json and sys.stdout.isatty():
+            pages, shown = Pages(client, start, values=values), 0
+            while pages.has_more and shown != limit:
+                entries = await pages.next()
+                if tag is not None:
+                    entries = [entry for entry in entries if tag in entry.tags]
+                if limit is not None:
+                    entries = entries[: limit - shown]
+                if entries and not shown and not json and is_terminal:
                     print("key\tbytes\tttl\tversion" + "\ttags" * tags + "\tvalue" * values)
-                content = await _content(client, entry, raw) if values else None
-                if json:
-                    print_json(_entry_json(entry, content), indent=None, flush=False)
+                shown += len(entries)
+                if values:  # Collections are read and printed one at a time.
+                    for entry in entries:
+                        sys.stdout.write(line_of(entry, await _content(client, entry, raw)))
                 else:
-                    print(_entry_line(entry, content, tags))
-                shown += 1
-                if shown == limit:
-                    break
+                    texts = map("".join, batched(map(line_of, entries), _LINES_PER_WRITE, strict=False))
+                    sys.stdout.writelines(texts if shown == limit else await pages.read_ahead_during(texts))
             if not shown:
                 hint(pattern_hint(start, "scan") or _tag_hint(tag))
                 hint("scan takes a key prefix, not a cursor; try `cacheservice scan`" if start == "0" else "")
-            return found.unreachable
+            return pages.unreachable
 
     _exit_if_unreachable(run(work()))
 
@@ -458,7 +472,8 @@ async def _content(client: Client, entry: EntryInfo, raw: bool) -> bytes | Colle
     if entry.collection:
         with suppress(WrongKind):
             return await read_collection(client, entry.key, entry.collection, raw=raw)
-    return None if entry.value is None else expand(entry.value, raw=raw)
+        return None
+    return None if entry.absent else expand(entry.value, raw=raw)
 
 
 def _exit_if_unreachable(unreachable: Sequence[str]) -> None:
@@ -483,31 +498,29 @@ def _print_removed(done: Invalidated, over: float | None, json: bool, **more_jso
         raise typer.Exit(1)
 
 
-def _entry_line(entry: EntryInfo, content: bytes | Collection | None, tags: bool) -> str:
-    cells = [printable(entry.key), f"{entry.size}", f"{entry.ttl or 0:.12g}", f"{entry.version}"]
+def _entry_line(tags: bool, entry: EntryInfo, content: bytes | Collection | None = None) -> str:
+    line = f"{printable(entry.key)}\t{entry.value_bytes}\t{entry.ttl_seconds:.12g}\t{entry.version}"
     if tags:
-        cells.append(",".join(map(printable, entry.tags)))
+        line += "\t" + ",".join(map(printable, entry.tags))
+    if content is None:
+        return f"{line}\t({entry.collection})\n" if entry.collection else f"{line}\n"
     if isinstance(content, Collection):
-        cells.append(f"({content.kind}) {', '.join(content.lines('='))}")
-    elif content is not None:
-        cells.append(cell_text(content))
-    elif entry.collection:
-        cells.append(f"({entry.collection})")
-    return "\t".join(cells)
+        return f"{line}\t({content.kind}) {', '.join(content.lines('='))}\n"
+    return f"{line}\t{cell_text(content)}\n"
 
 
 def _entry_json(entry: EntryInfo, content: bytes | Collection | None = None) -> dict[str, Any]:
     return {
         "key": entry.key,
-        "bytes": entry.size,
-        "held_bytes": entry.held_size,
-        "ttl_seconds": entry.ttl or 0.0,
+        "bytes": entry.value_bytes,
+        "held_bytes": entry.held_bytes,
+        "ttl_seconds": entry.ttl_seconds,
         "version": str(entry.version),
-        "age_seconds": entry.age,
-        "expired_seconds": entry.expired,
+        "age_seconds": entry.age_seconds,
+        "expired_seconds": entry.expired_seconds,
         "absent": entry.absent,
-        "stale_seconds": entry.stale,
-        "load_seconds": entry.load,
+        "stale_seconds": entry.stale_seconds,
+        "load_seconds": entry.load_seconds,
         "tags": list(entry.tags),
         **(
             {"collection": entry.collection, "element_count": entry.element_count} if entry.collection else {}

@@ -125,9 +125,13 @@ def pluralize(count: int, noun: str, plural: str = "") -> str:
     return f"{count:,} {noun if count == 1 else plural or f'{noun}s'}"
 
 
-def print_json(value: Any, *, indent: int | None = 2, flush: bool = True) -> None:
+def print_json(value: Any, *, indent: int | None = 2) -> None:
+    print(json_text(value, indent, is_terminal=sys.stdout.isatty()), flush=True)
+
+
+def json_text(value: Any, indent: int | None = None, *, is_terminal: bool) -> str:
     text = json.dumps(value, indent=indent, ensure_ascii=False)
-    print(escape_controls(text) if sys.stdout.isatty() else text, flush=flush)
+    return escape_controls(text) if is_terminal else text
 
 
 def escape_controls(text: str) -> str:

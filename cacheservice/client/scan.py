@@ -16,6 +16,12 @@ from cacheservice.v1 import cache_pb2 as pb
 PAGE_SIZE = 1_000
 
 
+def first_request(prefix: str, include_values: bool) -> pb.ScanRequest:
+    return pb.ScanRequest(
+        prefix=checked_text("prefix", prefix), page_size=PAGE_SIZE, include_values=include_values
+    )
+
+
 def _all_entries(page: driver_pb2.ScanResponse) -> Iterable[driver_pb2.EntryInfo]:
     return page.entries
 
@@ -28,9 +34,7 @@ class _Pages(Generic[Value]):
 
     def __init__(self, prefix: str, include_values: bool, values: Values[Value]) -> None:
         self._values = values
-        self._request = pb.ScanRequest(
-            prefix=checked_text("prefix", prefix), page_size=PAGE_SIZE, include_values=include_values
-        )
+        self._request = first_request(prefix, include_values)
         self._token: str | None = ""
         self._entries: deque[driver_pb2.EntryInfo] = deque()
         self.unreachable: tuple[str, ...] = ()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import Iterator
@@ -14,11 +15,13 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from cacheservice.cli.main import app
-from cacheservice.client import SyncClient
+from cacheservice.cli.scanning import Pages
+from cacheservice.client import Client, SyncClient
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.driver.v1.driver_pb2 import GetRequest, SetRequest
 from cacheservice.errors import FailedPrecondition
 from cacheservice.testing import LocalCluster, NodeProcess, ProcessCluster, free_port, wait_until
+from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.e2e.cli.nodes import local_cluster
 from tests.e2e.processes import patient_cluster
 from tests.stubs import cache_stub
@@ -80,6 +83,38 @@ def test_scan_pages_through_all_or_as_many_as_wanted(cache: SyncClient, target: 
     assert len(cli("scan", "cli:", "--limit", "1200", *target).stdout.splitlines()) == 1_200
     assert len(cli("scan", "cli:001", *target).stdout.splitlines()) == 10
     assert len(cli("scan", "--prefix", "cli:001", *target).stdout.splitlines()) == 10
+
+
+def test_scan_prints_a_page_although_the_next_one_fails(
+    cache: SyncClient, target: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache.set_many({f"cli:{number}": b"v" for number in range(2_500)})
+    scan_page, first = Client.scan_page, list[str]()
+
+    async def spoil_second(client: Client, request: ScanRequest) -> Any:
+        page = await scan_page(client, request)
+        first.extend(entry.key for entry in page.entries)
+        page.next_page_token = "no token"
+        return page
+
+    monkeypatch.setattr(Client, "scan_page", spoil_second)
+    done = cli("scan", "cli:", *target)
+    assert [line.split("\t")[0] for line in done.stdout.splitlines()] == first != []
+    assert done.exit_code == 1
+    assert "page_token" in done.stderr
+
+
+async def test_a_page_that_is_read_ahead_has_come_before_anything_is_printed(
+    cache: SyncClient, cluster: LocalCluster
+) -> None:
+    await asyncio.to_thread(cache.set_many, {f"cli:{number}": b"v" for number in range(2_500)})
+    async with Client(cluster.addresses, timeout=10) as client:
+        pages = Pages(client, "cli:")
+        first = await pages.next()
+        assert await pages.read_ahead_during(iter("ab")) == ["a", "b"]
+    second = await pages.next()  # A closed client makes no call.
+    assert second
+    assert {entry.key for entry in first}.isdisjoint(entry.key for entry in second)
 
 
 def test_scan_prints_values_as_text_or_json(cache: SyncClient, target: tuple[str, str]) -> None:
