@@ -9,8 +9,8 @@ from pathlib import Path
 
 BENCHMARKS = {
     "store": "churn hit_ratio memory policies speed",
-    "client": "adapters builds go grpc_responses near_cache operations redis_protocol spring stubs"
-    " typescript",
+    "features": "features",
+    "client": "adapters builds grpc_responses near_cache spring",
     "cluster": "abuse capacity density failover fleet follow moving production tail",
     "demos": "restart storms",
 }

@@ -5,7 +5,8 @@ reads    Four Python processes each read 500 cached rows a second, while rows ch
          "Redis tracking" is redis-py's client-side cache, which needs a redis-server of 7.4 or later.
 holders  A hundred processes read one key, which changes five times a second. It times these writes and those
          of another namespace, also during a roll.
-hits     Runs the rows with a near cache of the benchmarks of the other languages.
+hits     One caller reads popular keys from Go and from Node.js. The benchmarks `spring` and `grpc_responses`
+         then run their rows with a near cache.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ import argparse
 import subprocess
 import sys
 
-from benchmarks.client.near import holders, reads
+from benchmarks.client.near import hits, holders, reads
 from benchmarks.harness.unavailable import BenchmarkImpossible
 
 PARTS = ("reads", "holders", "hits")
-HITS = ("spring", "go", "typescript", "grpc_responses")
+HITS = ("spring", "grpc_responses")
 """The benchmarks that have rows with a near cache."""
 
 
@@ -40,8 +41,11 @@ def main() -> None:
         reads.run(workload, options.sides, options.rounds, options.seconds, options.size)
     if "holders" in options.parts:
         holders.run(options.holders, 6 * options.seconds)
-    for benchmark in HITS if "hits" in options.parts else ():
-        subprocess.run([sys.executable, "-m", "benchmarks", benchmark, "--only", "near"], check=True)
+    if "hits" in options.parts:
+        hits.from_go()
+        hits.from_node()
+        for benchmark in HITS:
+            subprocess.run([sys.executable, "-m", "benchmarks", benchmark, "--only", "near"], check=True)
 
 
 if __name__ == "__main__":

@@ -14,12 +14,12 @@ from dataclasses import asdict, dataclass
 from functools import cache
 from pathlib import Path
 
-from benchmarks.client.typescript import PACKAGE, build_package
 from benchmarks.demos.storms_readers import Options, Seen
 from benchmarks.demos.storms_scenarios import Scenario
 from benchmarks.harness import servers
 from benchmarks.harness.go import ROOT, build_loader
 from benchmarks.harness.program import Program
+from benchmarks.harness.typescript import PACKAGE, build_package
 from cacheservice.testing import ProcessCluster, free_port
 from cacheservice.testing.postgres import Postgres
 

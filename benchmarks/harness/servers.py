@@ -97,21 +97,6 @@ def redis_cluster() -> Iterator[list[str]]:
 
 
 @contextmanager
-def nutcracker(*servers: str) -> Iterator[tuple[str, int]]:
-    """Runs twemproxy in front of these Redis addresses, and yields its address and process id."""
-    [port, stats_port] = free_ports(2)
-    with TemporaryDirectory() as folder:
-        settings = Path(folder, "nutcracker.yml")
-        settings.write_text(
-            f"pool:\n  listen: 127.0.0.1:{port}\n  redis: true\n  distribution: ketama\n"
-            "  servers:\n" + "".join(f"   - {server}:1\n" for server in servers)
-        )
-        command = [program("nutcracker"), "-c", str(settings), "-s", str(stats_port), "-m", "16384"]
-        with running(command, f"127.0.0.1:{port}") as process:
-            yield f"127.0.0.1:{port}", process
-
-
-@contextmanager
 def memcached(mib: int = 512) -> Iterator[str]:
     [port] = free_ports(1)
     command = [

@@ -72,25 +72,36 @@ def tasks(count: int, call: Call, client: Any) -> Callers:
     return run
 
 
+async def alternate(
+    takers: Sequence[Callable[[int], Awaitable[Turn]]], rounds: int, seconds: float, *, first: int, least: int
+) -> list[list[Turn]]:
+    """Returns the turns of each of the `takers`, which make as many calls as they are asked for.
+
+    A taker's first turn has `first` calls. The others take about `seconds`, but have at least `least` calls.
+    The order is reversed in every other round.
+    """
+    seen = [(take, [await take(first)]) for take in takers]
+    for number in range(1, rounds):
+        for take, turns in reversed(seen) if number % 2 else seen:
+            turns.append(await take(max(least, round(turns[-1].rate * seconds))))
+    return [turns for _, turns in seen]
+
+
 async def take_turns(
     systems: Sequence[System], rounds: int, seconds: float, *, is_repeatable: bool
 ) -> list[list[Turn]]:
-    """Returns the turns of each system, of about `seconds` each. The order is reversed in every other round.
+    """Returns the turns of each system, of about `seconds` each, after a warm-up.
 
     Unless the call `is_repeatable` on a key, as a pop is not, each call gets a newly prepared key.
     Raises RuntimeError if a call has not done its work.
     """
-    turn = partial(_turn, is_repeatable=is_repeatable)
-    seen = []
-    for system in systems:
+    takers = [partial(_turn, system, is_repeatable=is_repeatable) for system in systems]
+    for system, take in zip(systems, takers, strict=True):
         if is_repeatable:
             await system.prepare(_keys(SHARED_KEYS))
-        await turn(system, _WARM_UP_CALLS)  # Opens the connections.
-        seen.append((system, [await turn(system, _WARM_UP_CALLS)]))
-    for number in range(rounds):
-        for system, turns in reversed(seen) if number % 2 else seen:
-            turns.append(await turn(system, max(_WARM_UP_CALLS, round(turns[-1].rate * seconds))))
-    return [turns[1:] for _, turns in seen]
+        await take(_WARM_UP_CALLS)  # Opens the connections.
+    seen = await alternate(takers, rounds + 1, seconds, first=_WARM_UP_CALLS, least=_WARM_UP_CALLS)
+    return [turns[1:] for turns in seen]
 
 
 def _keys(count: int) -> list[str]:

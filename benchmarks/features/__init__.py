@@ -1,0 +1,1 @@
+"""The benchmark `features`: each feature through each interface, beside Valkey."""
