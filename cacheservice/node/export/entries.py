@@ -27,6 +27,8 @@ from cacheservice.store.entry import (
 )
 
 FRAMING_BYTES: Final = 128
+_COSTLY_RANGE: Final = 128
+"""Number of keys from which cutting a range costs more than another page."""
 
 
 class Listed:
@@ -69,6 +71,8 @@ class EntryPage:
         """Adds all stored entries of a range. Returns `end`, or where to resume if they do not fit."""
         dead = dead_before(now + 1)
         if self.rows + len(found) <= self._max_rows and self._add_all(found, dead, now):
+            # The next range would probably be cut, and so be sorted and looked up twice.
+            self.is_full = len(found) >= _COSTLY_RANGE and self.rows + len(found) > self._max_rows
             return end
         for order in sorted([sort_key(start[0], key) for key, stored in found.items() if stored >= dead]):
             key = order[POINT_BYTES:]

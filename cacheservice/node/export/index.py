@@ -21,7 +21,8 @@ from cacheservice.store.locators import Locators
 POINT_BYTES: Final = 9
 """Size of a point: the section and position with which a sort key begins."""
 MAX_LEAF_KEYS: Final = 512
-_PLANNED_LEAF_KEYS: Final = 256
+_PLANNED_LEAF_KEYS: Final = 232
+"""Four such leaves nearly always fit into the largest page of a scan."""
 _LEAVES_PER_STEP: Final = 32
 _KEYS_PER_STEP: Final = 256
 _SPLIT_KEYS_PER_STEP: Final = 64

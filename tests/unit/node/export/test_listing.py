@@ -45,6 +45,16 @@ async def test_a_page_is_bounded_but_holds_one_entry(
     assert page.rows == expected
 
 
+@pytest.mark.parametrize(("count", "is_full"), [(60, False), (200, True)])
+async def test_a_page_ends_early_rather_than_cut_a_large_range(
+    cluster: Cluster, count: int, is_full: bool
+) -> None:
+    found = {b"key:%d" % number: pack(Entry(b"", 1, 0)) for number in range(count)}
+    page, end = empty_page(cluster.nodes["n1"], count * 3 // 2), bound_at(1 << 64)
+    assert page.add(found, bound_at(0), end, 0) == end
+    assert (page.rows, page.is_full) == (count, is_full)
+
+
 async def test_stale_entries_are_listed_and_dead_ones_are_not(cluster: Cluster) -> None:
     found: dict[bytes, bytes] = {
         b"dead": pack(Entry(b"", 1, 0, expires=1_000)),
