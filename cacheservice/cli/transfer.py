@@ -8,15 +8,14 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple, Protocol
 
 import typer
-from rich.console import Console
-from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
 from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, fetch_topology, open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
@@ -34,7 +33,6 @@ from cacheservice.cli.output import (
     run,
     split_targets,
 )
-from cacheservice.cli.tables import print_table
 from cacheservice.client import Client
 from cacheservice.clock import SystemClock
 from cacheservice.errors import CacheServiceError, PermissionDenied
@@ -233,6 +231,8 @@ def print_tally(
             for database, count in other_databases.items()
         ),
     ]
+    from cacheservice.cli.tables import print_table
+
     print_table(("keys", "number", "for example"), [row for row in rows if row[1]] or rows[:1])
 
 
@@ -492,23 +492,13 @@ async def run_transfer(
     repeating the signal ends the process.
     """
     stop_on_signals(transfer.stop)
-    console = Console(stderr=True)
     saved = time.monotonic()
-    with Progress(
-        TextColumn(name),
-        BarColumn(),
-        TaskProgressColumn(),
-        TextColumn("{task.fields[entries]:,} entries"),
-        TimeRemainingColumn(),
-        console=console,
-        disable=not (show and console.is_terminal),
-        refresh_per_second=4,
-    ) as progress:
-        task = progress.add_task(name, total=1.0, entries=0)
+    with _progress_bar(name) if show else nullcontext() as update:
 
         def notify() -> None:
             nonlocal saved
-            progress.update(task, completed=done(), entries=transfer.tally.imported)
+            if update is not None:
+                update(completed=done(), entries=transfer.tally.imported)
             if file is not None and time.monotonic() - saved >= _SAVE_SECONDS:
                 file.write(transfer.position, transfer.tally)
                 saved = time.monotonic()
@@ -518,3 +508,23 @@ async def run_transfer(
         finally:
             if file is not None:
                 file.write(transfer.position, transfer.tally)
+
+
+@contextmanager
+def _progress_bar(name: str) -> Iterator[Callable[..., None]]:
+    """Shows a bar on a terminal, and yields the function that updates it."""
+    from rich.console import Console  # Too slow to import for a command that shows no bar.
+    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+
+    console = Console(stderr=True)
+    with Progress(
+        TextColumn(name),
+        BarColumn(),
+        TaskProgressColumn(),
+        TextColumn("{task.fields[entries]:,} entries"),
+        TimeRemainingColumn(),
+        console=console,
+        disable=not console.is_terminal,
+        refresh_per_second=4,
+    ) as progress:
+        yield partial(progress.update, progress.add_task(name, total=1.0, entries=0))

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import os
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from io import BufferedWriter
+from operator import attrgetter
 from pathlib import Path
 from struct import Struct
-from typing import IO, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
-from pydantic import BaseModel, NonNegativeInt, ValidationError
 from xxhash import xxh3_64_intdigest
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
@@ -52,6 +54,9 @@ _POLL_SECONDS = 0.2
 
 RETRY_SECONDS = (0.1, 0.5, 2.0, 5.0)
 """Delays between the retries of writes that failed with a transient error."""
+
+MAX_IN_FLIGHT: Final = 3
+"""Number of batches that a restore writes at a time, so that the nodes do not wait for the next."""
 
 _MIN_TTL_SECONDS = 0.001
 
@@ -106,19 +111,35 @@ class Backup:
         request = pb.ScanRequest(
             prefix=self._prefix, page_size=self._batch_size, include_values=True, read_only=True
         )
-        while True:
-            await self._pacer.wait(request.page_size)
-            page, request.page_token = await self._complete_page(request)
-            whole = [entry for entry in page.entries if not entry.pieces_token]
-            await asyncio.to_thread(writer.add, BackupPage(page.wall_ms, whole))
-            for token in filter(None, (entry.pieces_token for entry in page.entries)):
-                await self._add_pieces(writer, token)
-            self.tally.imported = writer.entries
-            on_page()
-            if not request.page_token:
-                break
+        ahead: asyncio.Task[tuple[BackupPage, str]] | None = None
+        try:
+            while True:
+                page, request.page_token = await (ahead or self._paced_page(request))
+                ahead = None
+                if request.page_token and _is_small(page):
+                    ahead = asyncio.create_task(self._paced_page(request))
+                    await asyncio.sleep(0)  # Sends the request, so that the node works meanwhile.
+                await self._add(writer, page)
+                self.tally.imported = writer.entries
+                on_page()
+                if not request.page_token:
+                    break
+        finally:
+            await _abandon([] if ahead is None else [ahead])
         writer.finish()
         self.size = writer.size
+
+    async def _paced_page(self, request: pb.ScanRequest) -> tuple[BackupPage, str]:
+        await self._pacer.wait(request.page_size)
+        return await self._complete_page(request)
+
+    async def _add(self, writer: BackupWriter, page: BackupPage) -> None:
+        tokens = list(filter(None, map(attrgetter("pieces_token"), page.entries)))
+        if tokens:
+            page = BackupPage(page.wall_ms, [entry for entry in page.entries if not entry.pieces_token])
+        await asyncio.to_thread(writer.add, page)
+        for token in tokens:
+            await self._add_pieces(writer, token)
 
     async def _add_pieces(self, writer: BackupWriter, token: str) -> None:
         request = pb.ScanRequest(prefix=self._prefix, page_token=token, include_values=True, read_only=True)
@@ -179,9 +200,10 @@ class Restore:
         self._pacer = Pacer(rate)
         self._batch_size = batch_size(rate, PAGE_SIZE)
         self._is_stopped = False
+        self._in_flight: deque[asyncio.Task[None]] = deque()
 
     def stop(self) -> None:
-        """Lets `run` return when the batch in flight is done."""
+        """Lets `run` return when the batches in flight are done."""
         self._is_stopped = True
 
     async def run(self, on_batch: Callable[[], None] = lambda: None) -> None:
@@ -189,29 +211,48 @@ class Restore:
 
         Raises CacheServiceError if the cluster rejects a whole call, UnusableBackup, or OSError.
         """
+        try:
+            has_ended = await self._start_batches(on_batch)
+            await self._drain(0, on_batch)
+            self.is_complete = has_ended
+        finally:
+            await _abandon(self._in_flight)
+
+    async def _start_batches(self, on_batch: Callable[[], None]) -> bool:
+        """Returns False if it was stopped before the end."""
         pages, first_piece = self._backup.pages(), self._backup.mark
         while (page := await asyncio.to_thread(next, pages, None)) is not None:
+            if not _is_small(page):
+                await self._drain(0, on_batch)
             if page.entries and page.entries[0].HasField("piece"):
                 # Only the last piece shows that the version did not get lost during the backup.
                 entry = page.entries[0]
                 first_piece = first_piece if entry.piece.first_element else self._backup.mark
                 if self._is_stopped:
-                    return
+                    return False
                 if entry.piece.last and entry.key.startswith(self._prefix):
                     await self._restore_large(first_piece)
                     on_batch()
                 elif entry.piece.last:
                     self.tally.not_selected += 1
                 continue
-            selected = [entry for entry in page.entries if entry.key.startswith(self._prefix)]
+            selected = list(page.entries)
+            if self._prefix:
+                selected = [entry for entry in selected if entry.key.startswith(self._prefix)]
             self.tally.not_selected += len(page.entries) - len(selected)
             for entries in parts(selected, self._batch_size):
                 await self._pacer.wait(len(entries))
                 if self._is_stopped:
-                    return
-                await self._restore(entries, page.wall_ms)
-                on_batch()
-        self.is_complete = True
+                    return False
+                self._in_flight.append(asyncio.create_task(self._restore(entries, page.wall_ms)))
+                await self._drain(MAX_IN_FLIGHT - 1 if _is_small(page) else 0, on_batch)
+        return True
+
+    async def _drain(self, left: int, on_batch: Callable[[], None]) -> None:
+        """Waits until at most `left` batches are in flight."""
+        while len(self._in_flight) > left:
+            await self._in_flight.popleft()
+            on_batch()
 
     async def _restore_large(self, start: Mark) -> None:
         """Restores the collection whose first piece is at `start`."""
@@ -315,6 +356,17 @@ class Restore:
             self._arrivals.add([arrival(request.key, request.ttl_seconds) for request, _ in writes])
 
 
+def _is_small(page: BackupPage) -> bool:
+    """Whether the page may be in memory beside others. Only one with a single entry can exceed 1 MiB."""
+    return len(page.entries) != 1
+
+
+async def _abandon(tasks: Collection[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
 def _is_expired_hash(packed: bytes, wall_ms: int) -> bool:
     """Whether an encoded collection is a hash whose fields have all expired at `wall_ms`."""
     try:
@@ -343,17 +395,13 @@ class UnusableBackup(Exception):
     """The file is truncated, corrupt, of another format version, or not a backup."""
 
 
-class Header(BaseModel):
+class Header(NamedTuple):
     """First record of a backup file: the source cluster, the key prefix and the start time."""
 
     cluster_id: str
     prefix: str
-    began_ms: NonNegativeInt
+    began_ms: int
     """When the backup was begun, in milliseconds since 1970."""
-
-
-class _Footer(BaseModel):
-    entries: NonNegativeInt
 
 
 class BackupPage(NamedTuple):
@@ -385,14 +433,15 @@ class BackupWriter:
         self._file = file
         self._compressor = ZstdCompressor(level=1)
         self._checksum = 0
-        self._write(_HEADER, header.model_dump_json().encode())
+        self._write(_HEADER, json.dumps(header._asdict()).encode())
 
     def add(self, page: BackupPage) -> None:
         self._write(_PAGE, driver_pb2.ScanResponse(entries=page.entries).SerializeToString(), page.wall_ms)
-        self.entries += sum(entry.piece.last or not entry.HasField("piece") for entry in page.entries)
+        is_piece = len(page.entries) == 1 and page.entries[0].HasField("piece")
+        self.entries += page.entries[0].piece.last if is_piece else len(page.entries)
 
     def finish(self) -> None:
-        self._write(_FOOTER, _Footer(entries=self.entries).model_dump_json().encode())
+        self._write(_FOOTER, json.dumps({"entries": self.entries}).encode())
         self._file.flush()
 
     def _write(self, kind: int, content: bytes, wall_ms: int = 0) -> None:
@@ -415,11 +464,8 @@ class BackupReader:
                 header = _decompress(data)
             elif kind == _FOOTER:
                 footer = _decompress(data)
-        try:
-            self.header = Header.model_validate_json(header)
-            self.entries = _Footer.model_validate_json(footer).entries
-        except ValidationError:
-            raise UnusableBackup("its header or footer has an unsupported format") from None
+        self.header = Header(**_fields_in(header, cluster_id=str, prefix=str, began_ms=int))
+        self.entries: int = _fields_in(footer, entries=int)["entries"]
 
     def pages(self, start: Mark = _START) -> Iterator[BackupPage]:
         """Yields the pages from `start` on. Several such iterators may take turns."""
@@ -494,6 +540,17 @@ def _rename_no_replace(unfinished: Path, path: Path) -> None:
 def _checksum(previous: int, kind: int, wall_ms: int, data: bytes) -> int:
     """Returns a record's checksum, chained to the previous one to detect missing or reordered records."""
     return xxh3_64_intdigest(data, xxh3_64_intdigest(_RECORD.pack(len(data), kind, wall_ms, previous)))
+
+
+def _fields_in(text: bytes, **kinds: type) -> dict[str, Any]:
+    """Returns some fields of a JSON object. They must have these types, and numbers must not be negative."""
+    with suppress(ValueError, TypeError, KeyError, RecursionError):
+        found = json.loads(text)
+        fields = {name: found[name] for name in kinds}
+        is_negative = any(type(each) is int and each < 0 for each in fields.values())
+        if {name: type(each) for name, each in fields.items()} == kinds and not is_negative:
+            return fields
+    raise UnusableBackup("its header or footer has an unsupported format")
 
 
 def _decompress(data: bytes) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Final
 
 from cacheservice.driver.v1 import driver_pb2 as pb
@@ -12,11 +13,17 @@ _SHARED_FIELDS: Final = [
     for field in pb.EntryInfo.DESCRIPTOR.fields
     if field.name in pb.SetRequest.DESCRIPTOR.fields_by_name and field.name != "collection"
 ]
+_values_of: Final = attrgetter(*_SHARED_FIELDS)
 
 
 def write_of(entry: pb.EntryInfo) -> pb.SetRequest:
-    """Copies the fields that both messages have. The caller adds a condition, and corrects the times."""
-    fields = {name: getattr(entry, name) for name in _SHARED_FIELDS}
+    """Copies the fields that both messages have, except defaults, which take as long to set as others.
+
+    The caller adds a condition, and corrects the times.
+    """
+    fields = {name: value for name, value in zip(_SHARED_FIELDS, _values_of(entry), strict=True) if value}
     if entry.is_lock and entry.ttl_seconds:  # It gets no new holder, so it needs no majority.
         fields.update(lock=LOCK_KIND_BEST_EFFORT, exact_ttl=True)
-    return pb.SetRequest(collection=bool(entry.collection), **fields)
+    if entry.collection:
+        fields["collection"] = True
+    return pb.SetRequest(**fields)

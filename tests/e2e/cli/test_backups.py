@@ -251,6 +251,17 @@ def test_a_partial_or_changed_backup_is_refused() -> None:
             BackupReader(io.BytesIO(content))
 
 
+@pytest.mark.parametrize(
+    "header",
+    [Header("shop", "", -1), Header("shop", None, 1), Header("shop", "", "1"), Header("shop", "", True)],
+)
+def test_a_header_with_an_invalid_field_is_refused(header: Header) -> None:
+    file = io.BytesIO()
+    BackupWriter(file, header).finish()
+    with pytest.raises(UnusableBackup, match="header or footer"):
+        BackupReader(file)
+
+
 def test_a_hash_whose_fields_have_all_expired_counts_as_expired_and_replaces_nothing(
     single: ProcessCluster, cache: SyncClient, tmp_path: Path
 ) -> None:

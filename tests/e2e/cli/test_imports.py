@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -45,13 +46,22 @@ def target() -> Iterator[str]:
 
 @pytest.mark.parametrize("line", ["get k", "set k v --ttl 5m", "incr n", "delete k", "scan k --json"])
 def test_a_short_command_imports_no_heavy_module(target: str, line: str) -> None:
+    imported = imports_of(*line.split(), "--target", target)
+    assert "cacheservice.cli.entries" in imported
+    assert not imported & HEAVY
+
+
+def test_a_backup_imports_neither_pydantic_nor_rich(target: str, tmp_path: Path) -> None:
+    imported = imports_of("backup", str(tmp_path / "file"), "--target", target)
+    assert imported & {"pydantic", "rich", "zstandard"} == {"zstandard"}
+
+
+def imports_of(*arguments: str) -> set[str]:
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, *line.split(), "--target", target],
+        [sys.executable, "-c", PROGRAM, *arguments],
         capture_output=True,
         text=True,
         check=True,
         timeout=60,
     )
-    imported = set(done.stderr.splitlines()[-1].split())
-    assert "cacheservice.cli.entries" in imported
-    assert not imported & HEAVY
+    return set(done.stderr.splitlines()[-1].split())
