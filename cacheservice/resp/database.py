@@ -102,6 +102,11 @@ def name_of(number: int, key: str) -> bytes | None:
     return to_bytes(key) if is_in_database_0(key) else None
 
 
+def names_of(number: int, keys: list[str]) -> list[bytes]:
+    """Returns the names of those keys that belong to the database."""
+    return [name for key in keys if (name := name_of(number, key)) is not None]
+
+
 def _qualified(number: int, text: str) -> str:
     if number:
         return f"{DATABASE_MARK}{number}:{text}"

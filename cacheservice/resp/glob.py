@@ -50,6 +50,14 @@ class Glob:
         self._first, *self._middle = [re.compile(b"".join(each.parts), re.DOTALL) for each in segments]
         self._last = self._middle.pop() if self._middle else None
         self._last_bytes = len(segments[-1].parts)
+        self.is_prefix = len(segments) == 2 and segments[0].is_literal and not self._last_bytes
+        """Whether all names with `prefix` match."""
+
+    def select(self, names: list[bytes]) -> list[bytes]:
+        """Returns the names that match."""
+        if not self.is_prefix:
+            return list(filter(self.matches, names))
+        return [name for name in names if name.startswith(self.prefix)] if self.prefix else names
 
     def matches(self, name: bytes) -> bool:
         if self._last is None:

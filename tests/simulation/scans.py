@@ -40,11 +40,13 @@ async def pages(world: World, listing: str, prefix: str, via: str = "n1") -> Asy
     request = ScanRequest(prefix=prefix, page_size=30, patterns=["*"] * (listing == "pattern"))
     while True:
         if listing == "SCAN":
-            page = await scans.page_at(int(request.page_token or 0), request, 20_000)
+            keys = await scans.page_at(int(request.page_token or 0), request, 20_000)
+            yield keys.found.keys
+            request.page_token = str(keys.following or "")
         else:
             page = await scans.page(request, 20_000)
-        yield [entry.key for entry in page.entries]
-        request.page_token = page.next_page_token
+            yield [entry.key for entry in page.entries]
+            request.page_token = page.next_page_token
         if not request.page_token:
             return
 

@@ -185,7 +185,7 @@ def test_a_read_only_or_an_abandoned_scan_gives_up_no_entry_of_an_absent_node() 
             assert await site.lost()
             scans = scans_of(site.world, site.node("n1"))
             counted = await scans.page_at(0, ScanRequest(page_size=1_000, read_only=True), 5_000)
-            assert not counted.next_page_token
+            assert not counted.following
             backup = ScanRequest(page_size=1_000, read_only=True)
             assert not (await scans.page(backup, 5_000)).next_page_token
             assert (await scans.page(ScanRequest(page_size=10), 5_000)).next_page_token

@@ -22,7 +22,9 @@ def test_jobs_are_not_counted_while_some_are_refused(read_only):
     async def story(site):
         async def count(prefix):
             request = ScanRequest(prefix=prefix, page_size=1_000, read_only=read_only)
-            return len((await scans_of(site.world, site.host.node).page_at(0, request, TIMEOUT_MS)).entries)
+            return len(
+                (await scans_of(site.world, site.host.node).page_at(0, request, TIMEOUT_MS)).found.keys
+            )
 
         await site.write(JOBS)
         assert await count("job:") == len(JOBS)

@@ -5,18 +5,17 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator
 
-from cacheservice.driver.v1.driver_pb2 import ScanResponse
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.registry import command
 from cacheservice.limits import MAX_KEY_BYTES
-from cacheservice.resp.database import name_of, prefix_of
+from cacheservice.resp.database import names_of, prefix_of
 from cacheservice.resp.glob import Glob
 from cacheservice.resp.keys import RESTORING, TYPE_NAMES
 from cacheservice.resp.members import check_cursor
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, OK, Encoded, Error, Reply, encode
 from cacheservice.resp.table import SYNTAX, integer, shown
 from cacheservice.server.codecs.decode import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
-from cacheservice.server.gateway import RangeKind, resolve
+from cacheservice.server.gateway import KeyPage, RangeKind, resolve
 from cacheservice.util.text import truncate
 from cacheservice.v1.cache_pb2 import ScanRequest
 
@@ -38,7 +37,7 @@ async def scan(conn: Connection, args: list[bytes]) -> Reply:
     if options or len(args) % 2 or count < 1:
         raise Error(SYNTAX)
     page = await _page(conn, glob, int(args[1]), min(max(count, DEFAULT_PAGE_SIZE), MAX_PAGE_SIZE))
-    return [page.next_page_token or "0", await _names(conn, page, glob, kind)]
+    return [b"%i" % page.following, await _names(conn, page, glob, kind)]
 
 
 @command("keys", 2, f"Not a snapshot. Fails if the reply would exceed `max_message_bytes`. {_LOADING}")
@@ -99,32 +98,31 @@ async def flush(conn: Connection, args: list[bytes]) -> Reply:
     return OK
 
 
-async def _page(
-    conn: Connection, glob: Glob, cursor: int, size: int, *, read_only: bool = False
-) -> ScanResponse:
+async def _page(conn: Connection, glob: Glob, cursor: int, size: int, *, read_only: bool = False) -> KeyPage:
     prefix = truncate(prefix_of(conn.database, glob.prefix), MAX_KEY_BYTES)
     request = ScanRequest(prefix=prefix, page_size=size, read_only=read_only)
-    page: ScanResponse = await resolve(conn.gateway.scan(conn.caller, request, None, cursor))
+    page: KeyPage = await resolve(conn.gateway.scan_keys(conn.caller, request, cursor))
     if page.unreachable and not read_only:
         raise Error(RESTORING)
     return page
 
 
-async def _pages(conn: Connection, glob: Glob, *, read_only: bool = False) -> AsyncIterator[ScanResponse]:
-    cursor = "0"
-    while cursor and not conn.is_closed:
-        page = await _page(conn, glob, int(cursor), MAX_PAGE_SIZE, read_only=read_only)
+async def _pages(conn: Connection, glob: Glob, *, read_only: bool = False) -> AsyncIterator[KeyPage]:
+    cursor = 0
+    while not conn.is_closed:
+        page = await _page(conn, glob, cursor, MAX_PAGE_SIZE, read_only=read_only)
         yield page
-        cursor = page.next_page_token
+        if not (cursor := page.following):
+            return
 
 
-async def _names(conn: Connection, page: ScanResponse, glob: Glob, kind: str = "") -> list[bytes]:
+async def _names(conn: Connection, page: KeyPage, glob: Glob, kind: str = "") -> list[bytes]:
     names: list[bytes] = []
-    for start in range(0, len(page.entries), _NAMES_PER_STEP):
+    found, step = page.found, _NAMES_PER_STEP * (4 if glob.is_prefix and not kind else 1)
+    for start in range(0, len(found.keys), step):
         await conn.gateway.scheduler.pause("scan")
-        for entry in page.entries[start : start + _NAMES_PER_STEP]:
-            name = name_of(conn.database, entry.key)
-            is_wanted = not kind or kind == TYPE_NAMES[entry.collection or "value"]
-            if name is not None and is_wanted and glob.matches(name):
-                names.append(name)
+        keys = found.keys[start : start + step]
+        if kind:
+            keys = [key for key in keys if kind == TYPE_NAMES[found.kinds.get(key, "value")]]
+        names += glob.select(names_of(conn.database, keys))
     return names

@@ -15,7 +15,7 @@ from cacheservice.node.collections.stored import start_of
 from cacheservice.node.export.index import POINT_BYTES, sort_key
 from cacheservice.node.export.pieces import Piece
 from cacheservice.node.shard.compression import Compression, size_of
-from cacheservice.store import CompressedEntry, Entry, Packed, contents_bytes, dead_before, unpack
+from cacheservice.store import CompressedEntry, Packed, dead_before
 from cacheservice.store.entry import (
     FLAGS,
     Freshness,
@@ -32,18 +32,13 @@ _COSTLY_RANGE: Final = 128
 
 
 class Listed:
-    def __init__(self, key: str, held: Packed | CompressedEntry, held_bytes: int, now: int) -> None:
+    def __init__(self, key: str, stored: bytes, held: Packed | CompressedEntry, now: int) -> None:
         self.key = key
+        self.stored = stored
         self.held = held
-        self.held_bytes = held_bytes
-        """Stored size of the value, with the contents of a large collection."""
+        """The stored entry, with its dictionary if it is compressed."""
         self.now = now
         """When the entry was read, as of Clock.now_ms."""
-
-
-def entry_of(listed: Listed) -> Entry:
-    held = listed.held
-    return unpack(held.decompressed() if isinstance(held, CompressedEntry) else held)
 
 
 class EntryPage:
@@ -117,7 +112,7 @@ class EntryPage:
         self.is_full = self.rows == self._max_rows or (self.rows > 0 and self._room < 0)
         if not self.is_full:
             held = self._compression.attach_dictionary(stored)
-            self.entries.append(Listed(key.decode(), held, len(stored) - start + contents_bytes(stored), now))
+            self.entries.append(Listed(key.decode(), stored, held, now))
 
     def write_contents(self, _wall_ms: int, /) -> Iterable[int]:
         """Does nothing: entries are listed as they are stored."""
@@ -139,6 +134,11 @@ class Keys:
         self.size += FRAMING_BYTES + (len(key) if key.isascii() else len(key.encode()))
         if kind != "value":
             self.kinds[key] = kind
+
+    def extend(self, other: Keys) -> None:
+        self.keys += other.keys
+        self.kinds.update(other.kinds)
+        self.size += other.size
 
     def add_own(self, found: list[tuple[str, bytes]], ownership: Ownership, node_id: str, now: int) -> None:
         """Adds the keys of the fresh entries of which the node is the primary."""

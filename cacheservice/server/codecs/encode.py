@@ -5,9 +5,6 @@ from __future__ import annotations
 from typing import Any, Final, TypeAlias, assert_never
 
 from cacheservice.driver.v1 import driver_pb2
-from cacheservice.node.collections.encoding import count_in, is_large, kind_at
-from cacheservice.node.collections.stored import own_expiry, start_of
-from cacheservice.node.export.entries import EntryPage, entry_of
 from cacheservice.node.operations import (
     CANNOT_WAIT,
     CLIENT_BITS,
@@ -54,7 +51,6 @@ from cacheservice.node.operations import (
 )
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.server.codecs import collections
-from cacheservice.store import Entry
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.flat import (
     FlatRequest,
@@ -70,9 +66,6 @@ _RESPONSE = tag(driver_pb2.GetResult.RESPONSE_FIELD_NUMBER)
 _RESULTS = tag(driver_pb2.BatchGetResponse.RESULTS_FIELD_NUMBER)
 _STORED: Final[int] = pb.SET_OUTCOME_STORED
 _NOT_STORED: Final[int] = pb.SET_OUTCOME_NOT_STORED
-_SCAN_STEP_BYTES: Final = 128 * 1024
-_SCAN_ENTRY_BYTES: Final = 2 * 1024
-"""Fixed cost of encoding an entry, expressed in bytes of _SCAN_STEP_BYTES."""
 
 
 SerializedParts: TypeAlias = list[bytes | memoryview]
@@ -302,53 +295,6 @@ def rpc_response(result: Success) -> Any:
     message = driver_pb2.KeyResult()
     fill_operation_result(message, result)
     return getattr(message, message.WhichOneof("result") or "")
-
-
-def add_entries(response: driver_pb2.ScanResponse, page: EntryPage) -> bool:
-    """Adds the next few entries of the page to the response. Returns whether any are left."""
-    room = _SCAN_STEP_BYTES
-    for row in range(len(response.entries), page.rows):
-        if room <= 0:
-            return True
-        listed = page.entries[row]
-        entry = entry_of(listed)
-        room -= _SCAN_ENTRY_BYTES + len(entry.value)
-        add_entry(response, listed.key, entry, listed.held_bytes, listed.now, page.with_values)
-    return False
-
-
-def add_entry(
-    response: driver_pb2.ScanResponse, key: str, entry: Entry, held_bytes: int, now: int, with_value: bool
-) -> None:
-    """Adds an entry to the response. Skips fields that keep their default, because setting one is slow."""
-    value, kind, expires, load_ms = entry.value, "", own_expiry(entry), entry.load_ms
-    if entry.collection:
-        value = value[start_of(value, 0) :]
-        kind = kind_at(value, 0)
-    info = response.entries.add()
-    info.key = key
-    info.value_bytes = held_bytes if kind and is_large(value, 0) else len(value)
-    info.held_bytes = held_bytes
-    info.version = entry.version
-    info.age_seconds = max(0, now - entry.created) / 1_000
-    if expires > now:
-        info.ttl_seconds = (expires - now) / 1_000
-    if with_value:
-        info.value = value
-    if kind:
-        info.collection = kind
-        info.element_count = count_in(value, 0)
-    if entry.tags:
-        info.tags.extend(entry.tags)
-    if entry.stale_ms or entry.stale_if_error_ms or load_ms or entry.absent:
-        info.stale_seconds = entry.stale_ms / 1_000
-        info.stale_if_error_seconds = entry.stale_if_error_ms / 1_000
-        info.load_seconds = load_ms / 1_000
-        info.absent = entry.absent
-    if entry.is_lock:
-        info.is_lock = True
-    if 0 < entry.expires <= now:
-        info.expired_seconds = max(1, now - entry.expires) / 1_000
 
 
 def as_bytes(value: Value) -> bytes:

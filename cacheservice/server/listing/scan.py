@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
@@ -29,11 +30,11 @@ from cacheservice.node.export.exporter import Cursor
 from cacheservice.node.namespaces import Guarantee
 from cacheservice.node.node import Node
 from cacheservice.resp.glob import Glob
-from cacheservice.server.codecs import decode, encode
+from cacheservice.server.codecs import decode
 from cacheservice.server.codecs import export as codec
+from cacheservice.server.codecs.scan import add_entries, add_keys, take_keys
 from cacheservice.server.listing.export import PAGE_BYTES, from_primary, page_timeout_ms
 from cacheservice.server.peers.transport import GrpcTransport
-from cacheservice.util.steps import Steps, chunks
 from cacheservice.v1.cache_pb2 import ScanRequest
 
 T = TypeVar("T")
@@ -44,13 +45,23 @@ MAX_PATTERNS = 4
 MAX_REPEATS = 2
 """Number of times that the rpc starts over. After that, it reports that entries may be missing."""
 _CURSOR_DIGITS = 20
-_KEYS_PER_STEP = 128
 _FINGERPRINTS = 1 << 19
 """Number of values that the configuration's fingerprint in an integer cursor can have.
 
 The phase and a position take 23 more bits, so a cursor stays below 2**53 while all nodes together have at
 most 2,048 partitions in their stores.
 """
+
+
+@dataclass(slots=True)
+class KeyPage:
+    """A page at an integer cursor. It becomes a message only if it is sent."""
+
+    found: Keys = field(default_factory=Keys)
+    following: int = 0
+    """The next cursor, or within one node the next position; 0 at the end."""
+    unreachable: list[str] = field(default_factory=list)
+    fingerprint: int = 0
 
 
 class ClusterScan:
@@ -149,7 +160,7 @@ class ClusterScan:
         cursor.may_lack |= node.may_lack_entries
         response = ScanResponse()
         await self._scheduler.pause("scan")
-        while encode.add_entries(response, entries):
+        while add_entries(response, entries):
             await self._scheduler.pause("scan")
         codec.end_scan_page(response, entries, cursor)
         await self._scheduler.pause("scan")
@@ -174,15 +185,31 @@ class ClusterScan:
         # Volatile entries of lost nodes are gone, but the others may return with their disks.
         if node.namespaces.of(request.prefix).guarantee is not Guarantee.VOLATILE:
             page.unreachable.extend(node.lost_nodes())
+        return await self._response_of(page)
+
+    async def _response_of(self, page: KeyPage) -> ScanResponse:
+        response = ScanResponse(
+            next_page_token=str(page.following or ""),
+            unreachable=page.unreachable,
+            fingerprint=page.fingerprint,
+        )
+        while add_keys(response, page.found):
+            await self._scheduler.pause("scan")
+        return response
+
+    async def _key_page_of(self, response: ScanResponse) -> KeyPage:
+        page = KeyPage(following=int(response.next_page_token or 0), unreachable=list(response.unreachable))
+        while take_keys(response, page.found):
+            await self._scheduler.pause("scan")
         return page
 
-    async def page_at(self, cursor: int, request: ScanRequest, timeout_ms: int) -> ScanResponse:
-        """Returns the page at an integer cursor; 0 is the first. `next_page_token` is a cursor in decimal.
+    async def page_at(self, cursor: int, request: ScanRequest, timeout_ms: int) -> KeyPage:
+        """Returns the page at an integer cursor; 0 is the first.
 
         A cursor has room only for a node, a position, and a fingerprint of the configuration. If
         that has changed, the scan starts over. So entries may repeat, but no node is ever skipped.
-        Each page has that `fingerprint`. The entries are the fresh ones, and have only `key`
-        and `collection`. They may be a few more than `page_size`.
+        Each page has that `fingerprint`. The keys are those of fresh entries, and may be a few more than
+        `page_size`.
 
         Raises NotReady if a node neither responds nor is excluded in time, or while keys are refused.
         A `read_only` scan leaves refused cached keys out instead, because those are about to miss.
@@ -224,7 +251,7 @@ class ClusterScan:
         request: ScanRequest,
         configuration: Configuration,
         deadline: int,
-    ) -> ScanResponse:
+    ) -> KeyPage:
         """Fills a page from as many nodes as it takes, for half of the time left."""
         names, term = sorted(configuration.members), configuration.term
         fingerprint = xxh3_64_intdigest(f"{term}:{configuration.first_version}".encode()) % _FINGERPRINTS or 1
@@ -232,12 +259,12 @@ class ClusterScan:
         (position, index), phase = divmod(place // 2, len(names)), place % 2
         name, phases = names[index], 2 if self._prunes(request) else 1
         self._check_served(request)
-        page, until = ScanResponse(fingerprint=fingerprint), (self._node.now_ms() + deadline) // 2
-        while phase < phases and (phase or len(page.entries) < request.page_size):
+        page, until = KeyPage(fingerprint=fingerprint), (self._node.now_ms() + deadline) // 2
+        while phase < phases and (phase or len(page.found.keys) < request.page_size):
             part, following = await self._visit(
                 request, (name, position), configuration, deadline, prunes=phase > 0
             )
-            page.entries.extend(part.entries)
+            page.found.extend(part.found)
             page.unreachable.extend(part.unreachable)
             name, position = following or (names[0], 0)
             phase += following is None
@@ -245,27 +272,28 @@ class ClusterScan:
                 break
         if phase < phases:
             place = (position * len(names) + names.index(name)) * 2 + phase
-            page.next_page_token = str(place * _FINGERPRINTS + fingerprint)
+            page.following = place * _FINGERPRINTS + fingerprint
         return page
 
     async def _visit(
         self, request: ScanRequest, place: Place, configuration: Configuration, deadline: int, *, prunes: bool
-    ) -> tuple[ScanResponse, Place | None]:
-        """Calls `local_page_at` on the first member from `place` on, which may take half of the time left.
+    ) -> tuple[KeyPage, Place | None]:
+        """Gets a page of the first member from `place` on, which may take half of the time left.
 
-        Returns its page and the next place; None after the last member.
+        Returns the page and the next place; None after the last member.
         """
         names = sorted(each for each in configuration.members if each >= place[0])
         if not names:
-            return ScanResponse(), None
+            return KeyPage(), None
         term, position = configuration.term, place[1] if names[0] == place[0] else 0
         timeout_ms = max(1, min(self._page_timeout_ms, (deadline - self._node.now_ms()) // 2))
         if names[0] == self._node.node_id:
-            page = await self.local_page_at(request, term, position, timeout_ms, prunes=prunes)
+            page = await self._local_keys(request, term, position, timeout_ms, prunes=prunes)
         else:
-            page = await self._transport.scan(names[0], request, timeout_ms, term, position, prunes=prunes)
-        if page.next_page_token:
-            return page, (names[0], int(page.next_page_token))
+            sent = await self._transport.scan(names[0], request, timeout_ms, term, position, prunes=prunes)
+            page = await self._key_page_of(sent)
+        if page.following:
+            return page, (names[0], page.following)
         return page, (names[1], 0) if names[1:] else None
 
     async def local_page_at(
@@ -275,25 +303,27 @@ class ClusterScan:
 
         With `prunes`, it does a round of pruning instead.
         """
-        (prefix, rows), listing, page = decode.page_of_scan(request), self._node.listing, ScanResponse()
+        page = await self._local_keys(request, term, position, timeout_ms, prunes=prunes)
+        return await self._response_of(page)
+
+    async def _local_keys(
+        self, request: ScanRequest, term: int, position: int, timeout_ms: int, *, prunes: bool
+    ) -> KeyPage:
+        (prefix, rows), listing, page = decode.page_of_scan(request), self._node.listing, KeyPage()
         await listing.configuration(self._node.now_ms() + timeout_ms // 2)
-        orphans, found = self._node.orphans, Keys()
+        orphans = self._node.orphans
         if prunes:
-            return ScanResponse(
-                next_page_token=str(await orphans.prune(prefix, term, position, timeout_ms) or "")
-            )
+            return KeyPage(following=await orphans.prune(prefix, term, position, timeout_ms))
         if self._node.shard.is_restoring(prefix) and await listing.is_primary_of_any(prefix):
             page.unreachable.append(self._node.node_id)
         matches = _matcher(request) if request.patterns else None
         if not request.read_only:
             orphans.before_page(prefix)
-        position = await listing.fill(found, prefix, term, position, rows, self._max_bytes, matches)
+        page.following = await listing.fill(
+            page.found, prefix, term, position, rows, self._max_bytes, matches
+        )
         if not request.read_only:
             await orphans.await_in_flight(prefix)
-        async for keys in Steps(self._scheduler, "scan", chunks(found.keys, _KEYS_PER_STEP)):
-            for key in keys:
-                page.entries.add(key=key, collection=found.kinds.get(key))
-        page.next_page_token = str(position or "")
         return page
 
 

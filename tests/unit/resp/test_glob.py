@@ -28,7 +28,7 @@ def test_a_pattern_has_a_prefix_and_matches_only_its_keys(
 ) -> None:
     glob = Glob(pattern)
     assert glob.prefix == prefix
-    assert list(filter(glob.matches, matching + others)) == matching
+    assert list(filter(glob.matches, matching + others)) == matching == glob.select(matching + others)
 
 
 def test_a_long_pattern_is_refused() -> None:
@@ -46,3 +46,4 @@ def test_short_patterns_match_as_in_fnmatch() -> None:
     names = [bytes(name) for size in range(4) for name in product(b"ab", repeat=size)]
     for pattern in map(bytes, product(b"a?*", repeat=5)):
         assert list(filter(Glob(pattern).matches, names)) == fnmatch.filter(names, pattern)
+        assert Glob(pattern).select(names) == fnmatch.filter(names, pattern)

@@ -33,6 +33,7 @@ from cacheservice.node.cluster.messages import Status
 from cacheservice.node.collections.edit import Patch
 from cacheservice.node.export import exporter
 from cacheservice.node.export.columns import COLUMNS, PageWriter
+from cacheservice.node.export.entries import EntryPage, Listed
 from cacheservice.node.export.index import bound_at
 from cacheservice.node.export.pieces import Within
 from cacheservice.node.namespaces import Namespaces
@@ -60,6 +61,7 @@ from cacheservice.server.codecs import (
     replication,
     topics,
 )
+from cacheservice.server.codecs.scan import add_entries
 from cacheservice.store import Entry, Packed, Store, pack, unpack
 from cacheservice.store.entry import LAYOUT
 from cacheservice.tools.listed_entries import write_of
@@ -166,8 +168,9 @@ def test_a_backup_keeps_the_fields_that_a_write_can_set() -> None:
     def restored(entry: Entry) -> ops.Set | None:
         if entry.collection:
             return None  # It needs a value of its own kind.
-        page = pb.ScanResponse()
-        encode.add_entry(page, "k", entry, 0, NOW, True)
+        page, listed = pb.ScanResponse(), EntryPage(new_shard().compression, 1, 1 << 20, with_values=True)
+        listed.entries.append(Listed("k", pack(entry), pack(entry), NOW))
+        add_entries(page, listed)
         return decode.set_(write_of(page.entries[0]), BOUNDS)
 
     assert kept(restored) == (fields(ENTRY()).keys() & fields(SET()).keys()) - {"collection"}
