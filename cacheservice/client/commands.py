@@ -884,6 +884,26 @@ async def delete_unstored(
     return errors
 
 
+async def changed_since(cache: Commands[Any], versions: dict[str, int]) -> list[str]:
+    """Returns the keys that have no fresh entry of the given version. Unchanged values are not sent."""
+    changed = []
+    for keys in parts(list(versions), MAX_KEYS_IN_FLIGHT):
+        reads = [RpcOperation(key, GetRequest(key=key, known_version=versions[key])) for key in keys]
+        for key, found in zip(keys, await cache._execute_many(reads), strict=True):
+            if isinstance(found, Unavailable | DeadlineExceeded):
+                raise found
+            # With another error, the key may hold a collection, or this caller may only write.
+            is_hit = not isinstance(found, CacheServiceError) and found.outcome == pb.GET_OUTCOME_HIT
+            if not (is_hit and found.version == versions[key]):
+                changed.append(key)
+    return changed
+
+
+async def delete_outdated(cache: Commands[Any], keys: list[str]) -> None:
+    """Deletes entries that differ from what write-behind saves. Raises the first error."""
+    _raise_first(await delete_unstored(cache, dict.fromkeys(keys)))
+
+
 # ruff: enable[SLF001]
 
 

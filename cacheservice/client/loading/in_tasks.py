@@ -6,13 +6,12 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from copy import copy
 from typing import Any
 
 from cacheservice.client.loading.error_kinds import IsOutage
 from cacheservice.client.loading.executor_calls import track_executor_calls
-from cacheservice.client.loading.load import Completion, Load, consume_exception, is_cancelled
+from cacheservice.client.loading.load import Load, consume_exception, is_cancelled
 from cacheservice.client.loading.read_through import Loader, ReadThrough
 from cacheservice.client.loading.single_flight import SingleFlight
 from cacheservice.client.loading.waiting import LoadCall
@@ -178,28 +177,6 @@ async def _await_load(task: asyncio.Task[dict[str, Any]], loads: Sequence[Load])
                 flight.on_unwanted = on_unwanted
                 flight.leave()
         raise
-
-
-async def wait_in_task(event: Completion, seconds: float) -> None:
-    """Waits until the event is done, or the time has passed. Any thread may complete it."""
-    loop = asyncio.get_running_loop()
-    woken = loop.create_future()
-
-    def wake() -> None:
-        if asyncio._get_running_loop() is not loop:  # noqa: SLF001
-            with suppress(RuntimeError):  # The loop is closed.
-                loop.call_soon_threadsafe(wake)
-        elif not woken.done():
-            woken.set_result(None)
-
-    event.wakers[wake] = None
-    timer = loop.call_later(seconds, wake)
-    try:
-        if not event.is_done:
-            await woken
-    finally:
-        timer.cancel()
-        del event.wakers[wake]
 
 
 def _count_cancellations() -> int:

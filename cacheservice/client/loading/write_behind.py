@@ -1,33 +1,42 @@
-"""Write-behind: values are cached immediately and written to the origin later."""
+"""Write-behind: values are cached immediately and written to the origin later.
+
+This is written as coroutines for both clients. Threads share a queue without a mutex, which a signal handler
+could leave locked. So a value enters its next dict before it leaves the last, and readers look in that order.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
-from itertools import chain, islice
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from itertools import islice
+from math import inf
 from types import TracebackType
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from weakref import ref
 
-from cacheservice.client.loading.load import is_cancelled
+from cacheservice.client.loading.load import Completion, is_cancelled, wait_in_task
+from cacheservice.client.loading.turns import Line, Turn
 from cacheservice.client.values.arguments import Duration, checked_int64, checked_wait
 from cacheservice.client.values.functions import WrongFunction, call_async
 from cacheservice.client.values.keys import checked_key
 from cacheservice.client.values.results import SetResult
 from cacheservice.client.values.values import Values
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, OutcomeUnknown, Unavailable
+from cacheservice.rpc.channel import real_time
 from cacheservice.util import exits
 from cacheservice.util.backoff import Backoff
 from cacheservice.util.error_copies import copy_error
 from cacheservice.util.futures import running_loop
+from cacheservice.util.interruptions import interruption_in, raise_if_interrupted
 
 _log = logging.getLogger(__name__)
 
 FIRST_PAUSE_SECONDS = 0.1
 LONGEST_PAUSE_SECONDS = 5.0
 WAIT_SECONDS = 30.0
+CALLS_BEFORE_VERIFYING = 32
+"""Number of calls without a gap that the verifier lets pass, so that their entries share a message."""
 
 _UNKNOWN_VERSION = 0
 """The version of a cache write without a response. No entry has it."""
@@ -70,14 +79,15 @@ class WriteBehind:
     def __init__(
         self,
         cache: CacheAccess,
-        writer: Callable[[Mapping[str, Any]], Awaitable[object]],
+        writer: Callable[[Mapping[str, Any]], object],
         max_pending: int,
         max_batch: int,
         wait: Duration,
     ) -> None:
         if not 1 <= checked_int64("max_batch", max_batch) <= checked_int64("max_pending", max_pending):
             raise ValueError(f"max_batch must be from 1 to max_pending ({max_pending}), not {max_batch}")
-        self._wait = checked_wait(wait)
+        seconds = checked_wait(wait)
+        self._wait = inf if seconds is None else seconds
         self._cache = cache
         self._writer = writer
         self._max_pending = max_pending
@@ -88,10 +98,13 @@ class WriteBehind:
         self._last_position = 0
         self._unverified: dict[str, int] = {}
         """Keys whose entries may differ from the origin, with the version that is known to agree with it."""
-        self._verifying = asyncio.Lock()
+        self._verifying = Line()
         self._verifier: asyncio.Task[None] | None = None
-        self._changed = asyncio.Condition()
-        """Signals changes of the queue. Its lock gives the cache and the writer the same order of values."""
+        self._order = Line()
+        """Gives the cache and the writer the same order of values."""
+        self._ended_turns = 0
+        self._waiters: dict[Completion, Callable[[], object]] = {}
+        """Those who wait for a change of the queue, each with what it waits for."""
         self._failure: BaseException | None = None
         """Why the last call of the writer has failed, if it has."""
         self._task: asyncio.Task[None] | None = None
@@ -109,7 +122,8 @@ class WriteBehind:
     @property
     def pending(self) -> Mapping[str, Any]:
         """Values that are not written to the origin yet, by key."""
-        return {key: each.value for key, each in {**self._in_flight, **self._waiting}.items()}
+        waiting = self._waiting.copy()
+        return {key: each.value for key, each in (self._in_flight | waiting).items()}
 
     def unsaved(self, keys: Iterable[str]) -> dict[str, Any]:
         """Returns the values of the given keys that are not written to the origin yet."""
@@ -124,22 +138,32 @@ class WriteBehind:
         same, because readers may get it. After any other error it is not. `pending` shows which has happened.
         Raises RuntimeError if closed.
         """
-        async with self._time_limit() as limit, self._changed:
-            await self._changed.wait_for(lambda: self._is_closed or self._has_room(key))
-            self._raise_usage_error()
+        turn, key = self._new_turn(), checked_key(key)
+        try:
+            if not (self._order.enter(turn) and self._may_set(key)):
+                await self._take_turn(turn, lambda: self._may_set(key))
             if self._is_closed:
+                self._raise_usage_error()
                 raise RuntimeError("this WriteBehind is closed")
-            limit.reschedule(None)  # The client has its own timeout.
+            turn.unqueued = key, value
             try:
                 stored = await self._cache.set(key, value)
-            except asyncio.CancelledError, DeadlineExceeded, OutcomeUnknown:
-                self._enqueue(key, value, _UNKNOWN_VERSION)
+            except DeadlineExceeded, OutcomeUnknown:
                 raise
-            except Unavailable:
-                # A node may have stored the value before its connection broke.
+            except (Exception, GeneratorExit) as error:
+                if interruption_in(error) is None:
+                    turn.unqueued = None
+                if isinstance(error, Unavailable):
+                    # A node may have stored the value before its connection broke.
+                    self._verify_later({key: _UNKNOWN_VERSION})
+                raise
+            if turn.unqueued is None:  # A signal handler's call has queued it, and may have been overtaken.
                 self._verify_later({key: _UNKNOWN_VERSION})
-                raise
-            self._enqueue(key, value, stored.version)
+            else:
+                self._enqueue(key, value, stored.version)
+                turn.unqueued = None
+        finally:
+            self._end_turn(turn)
 
     async def discard(self, key: str) -> None:
         """Drops the key's pending value, and deletes its entry from the cache.
@@ -147,24 +171,25 @@ class WriteBehind:
         Call this before you delete the row in the origin: once it returns, the writer is done with the key.
         If the writer already has the value, this waits for it, as `flush` does.
         """
-        key = checked_key(key)
-        async with self._time_limit() as limit, self._changed:
-            await self._changed.wait_for(lambda: self._usage_error or key not in self._in_flight)
-            self._raise_usage_error()
-            limit.reschedule(None)
-            was_waiting = self._waiting.pop(key, None) is not None
-            self._changed.notify_all()
-            try:
-                await self._cache.delete([key])
-            except BaseException:
-                if was_waiting:
-                    self._verify_later({key: _UNKNOWN_VERSION})
-                raise
+        key, turn, was_waiting = checked_key(key), self._new_turn(), False
+        try:
+            while True:
+                await self._take_turn(turn, lambda: self._usage_error or key not in self._in_flight)
+                self._raise_usage_error()
+                was_waiting |= self._waiting.pop(key, None) is not None
+                if key not in self._in_flight:  # Otherwise the writer's thread has taken it just now.
+                    break
+            await self._cache.delete([key])
+        except BaseException:
+            if was_waiting:
+                self._verify_later({key: _UNKNOWN_VERSION})
+            raise
+        finally:
+            self._end_turn(turn)
 
     async def flush(self) -> None:
         """Waits until all values set so far have been written, and verified if the cache can be reached."""
-        async with self._time_limit(), self._changed:
-            await self._until_written()
+        await self._until_written(closes=False)
         await self._verify()
 
     async def close(self) -> None:
@@ -172,13 +197,9 @@ class WriteBehind:
 
         Logs a warning if the cache cannot be reached to verify their entries.
         """
-        async with self._time_limit(), self._changed:
-            self._is_closed = True
-            self._changed.notify_all()
-            await self._until_written()
+        await self._until_written(closes=True)
         await self._verify()
-        if self._verifier is not None and self._verifier.cancel():
-            await asyncio.wait((self._verifier,))
+        await self._stop_verifier()
         self._abandon_unverified()
 
     def _abandon_unverified(self) -> None:
@@ -193,6 +214,200 @@ class WriteBehind:
         replaced = self._waiting.get(key)
         self._last_position += 1
         self._waiting[key] = _Queued(value, version, replaced.position if replaced else self._last_position)
+        self._start_writer()
+
+    def _report_unsaved(self) -> None:
+        if count := len(self.pending):
+            _log.error("write_behind ends with %d values that are not saved", count, exc_info=self._failure)
+
+    async def _until_written(self, *, closes: bool) -> None:
+        """Waits for earlier calls, and then until the values that are pending have been written."""
+        turn = self._new_turn()
+        try:
+            await self._order.take(turn, self._wait_within)
+            self._is_closed |= closes
+            last = self._last_position
+        finally:
+            self._end_turn(turn)
+
+        def is_written() -> bool:
+            oldest = _first(self._waiting, 1) + _first(self._in_flight, 1)
+            return all(each.position > last for _, each in oldest)
+
+        await self._until(lambda: self._usage_error or is_written(), turn.deadline)
+        self._raise_usage_error()
+
+    def _raise_usage_error(self) -> None:
+        if self._usage_error is not None:
+            raise copy_error(self._usage_error)
+
+    def _may_set(self, key: str) -> bool:
+        """Whether `set` need not wait for room."""
+        waiting, in_flight = self._waiting, self._in_flight
+        pending = len(waiting) + len(in_flight)
+        if pending >= self._max_pending:
+            pending = len(waiting) + sum(each not in waiting for each in in_flight.copy())
+        has_room = pending < self._max_pending > len(self._unverified)
+        return has_room or key in waiting or key in in_flight or self._is_closed
+
+    # Waiting
+
+    async def _take_turn(self, turn: Turn, may_begin: Callable[[], object]) -> None:
+        """Returns when it is the caller's turn, and it `may_begin`. Others pass while it may not."""
+        await self._order.take(turn, self._wait_within)
+        while not may_begin():
+            self._end_turn(turn)
+            await self._until(may_begin, turn.deadline)
+            await self._order.take(turn, self._wait_within)
+
+    def _end_turn(self, turn: Turn) -> None:
+        if turn.unqueued is not None:
+            self._enqueue(*turn.unqueued, _UNKNOWN_VERSION)
+            turn.unqueued = None
+        self._order.leave(turn)
+        self._ended_turns += 1
+        if self._waiters:
+            self._notify()
+
+    async def _until(self, is_ready: Callable[[], object], deadline: float) -> None:
+        while not is_ready():
+            changed = Completion()
+            try:
+                self._waiters[changed] = is_ready
+                if not is_ready():  # Another thread may have notified the waiters just before.
+                    await self._wait_within(changed, deadline)
+            finally:
+                self._waiters.pop(changed, None)
+
+    def _notify(self) -> None:
+        for changed, is_ready in self._waiters.copy().items():
+            if not changed.is_done and is_ready():
+                changed.complete()
+
+    async def _wait_within(self, event: Completion, deadline: float) -> None:
+        """Waits for the event, but may return early. Raises DeadlineExceeded if it is too late to wait."""
+        if not (seconds := deadline - real_time()) > 0:
+            raise DeadlineExceeded(
+                f"write_behind has waited for {self._wait:g} s (`wait`); values not written yet: "
+                f"{len(self.pending):,} (`pending`)"
+            ) from self._failure
+        await self._wait_for(event, min(seconds, LONGEST_PAUSE_SECONDS))
+
+    # The writer and the verifier
+
+    async def _write_all(self) -> None:
+        waiting, in_flight, pauses = self._waiting, self._in_flight, None
+        while self._usage_error is None and (waiting or in_flight):
+            if not in_flight:
+                self._take_batch()
+                if not self._order.turns:
+                    self._notify()
+            try:
+                if in_flight:
+                    await self._write({key: each.value for key, each in in_flight.items()})
+            except WrongFunction as error:
+                _log.error("could not write %d values: %s", len(in_flight), error)
+                self._usage_error, self._is_closed = error, True
+            except (Exception, asyncio.CancelledError) as failure:
+                if isinstance(failure, asyncio.CancelledError) and is_cancelled():
+                    raise
+                _log.warning("could not write %d values; retrying", len(in_flight), exc_info=True)
+                self._failure = failure
+                pauses = pauses or Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
+                await self._pause(pauses.next())
+            else:
+                self._verify_later({key: each.version for key, each in in_flight.items()})
+                in_flight.clear()
+                self._failure = pauses = None
+            if self._waiters:
+                self._notify()
+
+    def _take_batch(self) -> None:
+        for key, seen in _first(self._waiting, self._max_batch):
+            self._in_flight[key] = seen
+            if (latest := self._waiting.pop(key, None)) is None:
+                del self._in_flight[key]  # Another thread has discarded it.
+            else:
+                self._in_flight[key] = latest
+
+    def _verify_later(self, versions: dict[str, int]) -> None:
+        """Verifies apart from the writer, so that a cache that is down does not delay that."""
+        self._unverified.update(versions)
+        self._start_verifier()
+
+    async def _verify_all(self) -> None:
+        pauses = Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
+        # `flush` takes the keys out of `_unverified`, and puts them back if it fails or is cancelled.
+        while self._verifying.turns or self._unverified:
+            await self._until_gap()
+            if not await self._verify():
+                if self._is_closed and (self._usage_error or not self.pending):
+                    self._abandon_unverified()
+                    return
+                await self._pause(pauses.next())
+
+    def _until_gap(self) -> Awaitable[None]:
+        last = self._ended_turns + CALLS_BEFORE_VERIFYING
+
+        def has_gap() -> bool:
+            # A writer that is about to take values asks again. Until then, a next call may still come.
+            return not (self._order.turns or (self._waiting and not self._in_flight))
+
+        return self._until(lambda: self._ended_turns >= last or has_gap(), inf)
+
+    async def _verify(self) -> bool:
+        """Deletes the unverified entries that have changed. Returns False if the cache has failed.
+
+        Missing entries are deleted too, which voids the leases of loads that may have read the old row.
+        """
+        turn, versions = Turn(), {}
+        try:
+            await self._verifying.take(turn, self._wait_within)
+            versions = self._unverified.copy()
+            for key in versions:
+                versions[key] = self._unverified.pop(key, _UNKNOWN_VERSION)
+            if versions and (changed := await self._cache.changed(versions)):
+                await self._delete_outdated(changed)
+            versions = {}
+        except (CacheServiceError, RuntimeError) as error:
+            # RuntimeError: a SyncClient cannot connect while Python shuts down.
+            raise_if_interrupted(error)
+            _log.debug("could not verify %d entries: %s", len(versions), error)
+            return False
+        finally:
+            for key, version in versions.items():
+                self._unverified.setdefault(key, version)
+            self._verifying.leave(turn)
+            self._notify()
+        return True
+
+    async def _delete_outdated(self, changed: list[str]) -> None:
+        turn = Turn()
+        try:
+            await self._order.take(turn, self._wait_within)
+            # A key with a newer pending value is verified after that has been written.
+            newer = self.unsaved(changed)
+            if outdated := [key for key in changed if key not in newer]:
+                await self._cache.delete(outdated)
+        finally:
+            self._end_turn(turn)
+
+    # What threads do in another way
+
+    def _new_turn(self) -> Turn:
+        running_loop()
+        return Turn(real_time() + self._wait)
+
+    def _wait_for(self, event: Completion, seconds: float) -> Awaitable[None]:
+        return wait_in_task(event, seconds)
+
+    def _pause(self, seconds: float) -> Awaitable[None]:
+        return asyncio.sleep(seconds)
+
+    def _write(self, values: Mapping[str, Any]) -> Awaitable[object]:
+        return call_async(self._writer, values)
+
+    def _start_writer(self) -> None:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._write_all())
             self._task.add_done_callback(self._writing_ended)
@@ -204,111 +419,21 @@ class WriteBehind:
             if task.cancelled():  # As at the end of `asyncio.run`.
                 self._report_unsaved()
 
-    def _report_unsaved(self) -> None:
-        if count := len(self.pending):
-            _log.error("write_behind ends with %d values that are not saved", count, exc_info=self._failure)
-
-    async def _until_written(self) -> None:
-        """Waits until the values that are pending now have been written. Needs the lock of `_changed`."""
-        last = self._last_position
-
-        def is_written() -> bool:
-            oldest = next(chain(self._in_flight.values(), self._waiting.values()), None)
-            return oldest is None or oldest.position > last
-
-        await self._changed.wait_for(lambda: self._usage_error or is_written())
-        self._raise_usage_error()
-
-    @asynccontextmanager
-    async def _time_limit(self) -> AsyncIterator[asyncio.Timeout]:
-        running_loop()
-        try:
-            async with asyncio.timeout(self._wait) as limit:
-                yield limit
-        except TimeoutError:
-            if not limit.expired():
-                raise
-            raise DeadlineExceeded(
-                f"write_behind has waited for {self._wait:g} s (`wait`); values not written yet: "
-                f"{len(self.pending):,} (`pending`)"
-            ) from self._failure
-
-    def _raise_usage_error(self) -> None:
-        if self._usage_error is not None:
-            raise copy_error(self._usage_error)
-
-    def _has_room(self, key: str) -> bool:
-        pending = len(self._waiting) + sum(each not in self._waiting for each in self._in_flight)
-        return (
-            max(pending, len(self._unverified)) < self._max_pending
-            or key in self._waiting
-            or key in self._in_flight
-        )
-
-    async def _write_all(self) -> None:
-        pauses = Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
-        while self._usage_error is None and (self._waiting or self._in_flight):
-            if not self._in_flight:
-                for key in list(islice(self._waiting, self._max_batch)):
-                    self._in_flight[key] = self._waiting.pop(key)
-            try:
-                await call_async(self._writer, {key: each.value for key, each in self._in_flight.items()})
-            except WrongFunction as error:
-                _log.error("could not write %d values: %s", len(self._in_flight), error)
-                self._usage_error, self._is_closed = error, True
-            except (Exception, asyncio.CancelledError) as failure:
-                if isinstance(failure, asyncio.CancelledError) and is_cancelled():
-                    raise
-                _log.warning("could not write %d values; retrying", len(self._in_flight), exc_info=True)
-                self._failure = failure
-                await asyncio.sleep(pauses.next())
-            else:
-                self._verify_later({key: each.version for key, each in self._in_flight.items()})
-                self._in_flight.clear()
-                self._failure = None
-                pauses.reset()
-            async with self._changed:
-                self._changed.notify_all()
-
-    def _verify_later(self, versions: dict[str, int]) -> None:
-        """Verifies in a task of its own, so that a cache that is down does not delay the writer."""
-        self._unverified |= versions
+    def _start_verifier(self) -> None:
         if self._verifier is None or self._verifier.done():
             self._verifier = asyncio.create_task(self._verify_all())
 
-    async def _verify_all(self) -> None:
-        pauses = Backoff(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
-        # `flush` takes the keys out of `_unverified`, and puts them back if it fails or is cancelled.
-        while self._unverified or self._verifying.locked():
-            if not await self._verify():
-                if self._is_closed and (self._usage_error or not self.pending):
-                    self._abandon_unverified()
-                    return
-                await asyncio.sleep(pauses.next())
+    async def _stop_verifier(self) -> None:
+        if self._verifier is not None and self._verifier.cancel():
+            await asyncio.wait((self._verifier,))
 
-    async def _verify(self) -> bool:
-        """Deletes the unverified entries that have changed. Returns False if the cache has failed.
 
-        Missing entries are deleted too, which voids the leases of loads that may have read the old row.
-        """
-        async with self._verifying:
-            versions, self._unverified = self._unverified, {}
-            try:
-                changed = await self._cache.changed(versions) if versions else []
-                async with self._changed:
-                    # A key with a newer pending value is verified after that has been written.
-                    newer = self.unsaved(changed)
-                    if outdated := [key for key in changed if key not in newer]:
-                        await self._cache.delete(outdated)
-                    versions = {}
-                    self._changed.notify_all()
-            except (CacheServiceError, RuntimeError) as error:
-                # RuntimeError: a SyncClient cannot connect while Python shuts down.
-                _log.debug("could not verify %d entries: %s", len(versions), error)
-                return False
-            finally:
-                self._unverified = versions | self._unverified
-        return True
+def _first(values: dict[str, _Queued], count: int) -> list[tuple[str, _Queued]]:
+    while True:
+        try:
+            return list(islice(values.items(), count))
+        except RuntimeError as error:  # Another thread has changed the dict.
+            raise_if_interrupted(error)
 
 
 class WriteQueue(Protocol):
@@ -332,7 +457,7 @@ class UnsavedValues(Generic[Queue]):
         return [queue for reference in self._queues.copy() if (queue := reference()) is not None]
 
     def queues_with(self, key: str) -> list[Queue]:
-        return [queue for queue in self.queues() if queue.unsaved((key,))]
+        return [queue for queue in self.queues() if queue.unsaved((key,))] if self._queues else []
 
     def split(self, keys: list[str], reader: Values[Any]) -> tuple[dict[str, Any], list[str]]:
         """Returns the unsaved values of the keys, and the other keys, which have to be loaded.
@@ -340,6 +465,8 @@ class UnsavedValues(Generic[Queue]):
         A value that was queued with another codec is decoded as if it had been read from the cache.
         """
         unsaved: dict[str, Any] = {}
+        if not self._queues:
+            return unsaved, keys
         for reference, writer in self._queues.copy().items():
             found = {} if (queue := reference()) is None else queue.unsaved(keys)
             if writer.codec is not reader.codec:

@@ -169,9 +169,17 @@ class Multiplexer:
             self._leave(call)
             raise
 
+    def is_quiet(self) -> bool:
+        """Whether no call is in flight or abandoned, so that a unary write need not ask the router."""
+        return self._is_intact and not self._calls and self._lone is None and real_time() < self._quiet_until
+
     def end_quiet(self) -> None:
         """Makes the next call pass the router, for instance to show it a new topology."""
         self._quiet_until = 0.0
+
+    def may_have_abandoned(self) -> bool:
+        """Whether `copy_abandoned` may add anything. Any thread may call this."""
+        return self._lone is not None or not (self._quiet_until and self._is_intact)
 
     def copy_abandoned(self, target: AbandonedWrites) -> None:
         """Adds the writes that were given up, and may still be executed. Any thread may call this."""

@@ -100,6 +100,12 @@ class Multiplexers:
             multiplexer.close()
         self._nodes.disconnect()
 
+    def has_abandoned(self) -> bool:
+        for multiplexer in list(self._multiplexers.values()):
+            if multiplexer.may_have_abandoned():
+                return bool(self.abandoned())
+        return False
+
     def abandoned(self) -> AbandonedWrites:
         """Returns the writes that any thread has given up, and that may still be executed."""
         writes = AbandonedWrites()

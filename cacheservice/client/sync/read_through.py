@@ -15,6 +15,7 @@ from cacheservice.client.sync.nodes import run_to_completion
 from cacheservice.client.values.functions import call_sync
 from cacheservice.driver.v1.driver_pb2 import DELETE_CAUSE_UNSTORED_WRITE
 from cacheservice.errors import CacheServiceError
+from cacheservice.util.interruptions import raise_if_interrupted
 
 T = TypeVar("T")
 
@@ -81,8 +82,10 @@ def wait_in_thread(event: Completion, seconds: float) -> None:
     gate.acquire()
 
     def wake() -> None:
-        if gate.locked():
+        try:
             gate.release()
+        except RuntimeError as error:  # It has been woken already.
+            raise_if_interrupted(error)
 
     event.wakers[wake] = None
     try:

@@ -1,27 +1,30 @@
-"""Write-behind for threads."""
+"""Write-behind for threads. Callers write to the cache themselves; writer and verifier have a thread each."""
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import logging
 import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import copy_context
-from functools import partial
+from contextvars import Context, copy_context
+from math import inf
 from queue import SimpleQueue
 from types import TracebackType
 from typing import Any
 
+from cacheservice.client.loading.load import Completion
+from cacheservice.client.loading.turns import Turn
 from cacheservice.client.loading.write_behind import CacheAccess, WriteBehind
 from cacheservice.client.sync.forking import refuse_if_finalizing
+from cacheservice.client.sync.nodes import run_to_completion
+from cacheservice.client.sync.read_through import wait_in_thread
 from cacheservice.client.values.arguments import Duration
 from cacheservice.client.values.functions import WrongFunction, call_sync
 from cacheservice.errors import DeadlineExceeded
+from cacheservice.rpc.channel import real_time
 from cacheservice.util import exits, uwsgi
 from cacheservice.util.greenlets import is_patched
 
@@ -31,36 +34,95 @@ EXIT_PATIENCE_SECONDS = 2.0
 _log = logging.getLogger(__name__)
 
 
-class _Stopped(RuntimeError):
-    """The event loop of a SyncWriteBehind takes no more calls."""
+class _Stopped(Exception):
+    """Ends the pause of a thread whose queue has been closed."""
 
 
-class _CallingThread(threading.Thread):
-    """Runs a blocking function for an event loop. Unlike `asyncio.to_thread`, it works during `atexit`."""
+class _Worker(threading.Thread):
+    """Runs a blocking coroutine whenever it is woken. It is started early, since `atexit` may start none."""
 
-    def __init__(self, function: Callable[..., object]) -> None:
-        super().__init__(name="cacheservice write-behind worker", daemon=True)
-        self._function = function
-        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+    def __init__(self, name: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        super().__init__(name=f"cacheservice write-behind {name}", daemon=True)
+        self._work = work
+        self._wakeups: SimpleQueue[Context | None] = SimpleQueue()
 
-    async def call(self, *arguments: object) -> None:
-        done: Future[object] = Future()
-        self._calls.put(partial(copy_context().run, self._call, done, *arguments))
-        await asyncio.wrap_future(done)
+    def wake(self) -> None:
+        if self._wakeups.empty():
+            self._wakeups.put(copy_context())
 
     def run(self) -> None:
-        while call := self._calls.get():
-            call()
+        with suppress(_Stopped):
+            while (context := self._wakeups.get()) is not None:
+                context.run(run_to_completion, self._work())
 
     def stop(self) -> None:
-        self._calls.put(None)
+        self._wakeups.put(None)
         self.join()
 
-    def _call(self, done: Future[object], *arguments: object) -> None:
+
+class _BlockingQueue(WriteBehind):
+    """A WriteBehind whose coroutines block the thread instead of suspending."""
+
+    def start(self) -> None:
+        self.reports_at: dict[int, float] = {}
+        """The thread that ends the process, with the time at which it reports that it is still waiting."""
+        self._stopped = Completion()
+        self._writing, self._checking = (
+            _Worker("writer", self._write_all),
+            _Worker("verifier", self._verify_all),
+        )
+        self._writing.start()
+        self._checking.start()
+
+    def stop(self) -> None:
+        self._stopped.complete()
+        self._writing.stop()
+        self._checking.stop()
+
+    def end_own_turns(self) -> bool:
+        """Ends the turns of this thread's interrupted calls. Returns whether there were any."""
+        if not (self._order.turns or self._verifying.turns):
+            return False
+        turns = list(self._order.turns) + list(self._verifying.turns)
+        own = [turn for turn in turns if turn.thread == threading.get_ident()]
+        for turn in own:
+            self._verifying.leave(turn)
+            self._end_turn(turn)
+            if turn.called is not None:
+                turn.called.complete()  # If it goes on waiting, it lines up again.
+        return bool(own)
+
+    def report_unsaved(self) -> None:
+        self._report_unsaved()
+
+    def _new_turn(self) -> Turn:
+        return Turn(real_time() + self._wait)
+
+    async def _wait_for(self, event: Completion, seconds: float) -> None:
+        left = self.reports_at.get(threading.get_ident(), inf) - real_time()
+        if left > 0:
+            wait_in_thread(event, min(seconds, left))
+        elif self.reports_at.pop(threading.get_ident()) and (count := len(self.pending)):
+            _log.error("the process ends, and loses %d values of write_behind if it is killed now", count)
+
+    async def _pause(self, seconds: float) -> None:
+        wait_in_thread(self._stopped, seconds)
+        if self._stopped.is_done:
+            raise _Stopped
+
+    async def _write(self, values: Mapping[str, Any]) -> None:
         try:
-            done.set_result(call_sync(self._function, *arguments))
-        except BaseException as error:
-            done.set_exception(_raisable(error))
+            copy_context().run(call_sync, self._writer, values)
+        except Exception:
+            raise
+        except BaseException as error:  # It would end the thread.
+            raise RuntimeError(f"the writer raised {type(error).__name__}") from error
+
+    def _start_writer(self) -> None:
+        self._writing.wake()
+
+    def _start_verifier(self) -> None:
+        self._checking.wake()
 
 
 class SyncWriteBehind:
@@ -83,18 +145,12 @@ class SyncWriteBehind:
                 "write_behind needs threads, which gevent has replaced here; use write_through"
             )
         refuse_if_finalizing()
-        self._worker = _CallingThread(writer)
-        self._behind = WriteBehind(cache, self._worker.call, max_pending, max_batch, wait)
+        self._behind = _BlockingQueue(cache, writer, max_pending, max_batch, wait)
         self._process = os.getpid()
-        self._submitting = threading.RLock()
-        """Keeps calls from being handed to an event loop that has been told to stop."""
         self._is_stopped = False
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._work, name="cacheservice write-behind", daemon=True)
         uwsgi.warn_of_fork()
         uwsgi.require_threads("the values of write_behind")
-        self._worker.start()
-        self._thread.start()
+        self._behind.start()
         exits.register(self._close_at_exit)
         atexit.register(self._close_at_exit)  # Precedes the handlers of what the writer was built from.
 
@@ -130,73 +186,45 @@ class SyncWriteBehind:
     def close(self) -> None:
         if self._is_stopped or self._process != os.getpid():
             return
+        refuse_if_finalizing()
+        # A call that a signal handler has interrupted may go on afterwards, and then needs the threads.
+        is_nested = self._behind.end_own_turns()
         try:
-            self._run(self._behind.close())
-        except _Stopped:
-            return  # Another thread has closed it.
+            self._complete(self._behind.close())
         except WrongFunction:
             self._stop()
             raise
-        self._stop()
+        if not is_nested:
+            self._stop()
 
     def _close_at_exit(self) -> None:
         exits.unregister(self._close_at_exit)
         if self.is_running:
-            self._loop.call_soon_threadsafe(self._loop.call_later, EXIT_PATIENCE_SECONDS, self._report_delay)
-            with suppress(DeadlineExceeded, WrongFunction):  # The WriteBehind logs what is lost.
-                self.close()
-
-    def _report_delay(self) -> None:
-        if count := len(self.pending):
-            _log.error("the process ends, and loses %d values of write_behind if it is killed now", count)
+            self._behind.reports_at[threading.get_ident()] = real_time() + EXIT_PATIENCE_SECONDS
+            try:
+                with suppress(DeadlineExceeded, WrongFunction):  # What is lost gets logged.
+                    self.close()
+            finally:
+                if not self._is_stopped:
+                    self._behind.report_unsaved()
 
     def _stop(self) -> None:
         exits.unregister(self._close_at_exit)
         atexit.unregister(self._close_at_exit)
-        with self._submitting:
-            if not self._is_stopped:
-                self._is_stopped = True
-                self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
+        self._is_stopped = True
+        self._behind.stop()
 
     def _run(self, work: Coroutine[Any, Any, None]) -> None:
-        # The first check needs no lock, which a fork may have left locked.
-        if self.is_running:
-            with self._submitting:
-                done = None if self._is_stopped else asyncio.run_coroutine_threadsafe(work, self._loop)
-            if done is not None:
-                return self._result(done)
-        work.close()
-        refuse_if_finalizing()
-        raise _Stopped("this WriteBehind is closed")
+        if not self.is_running:
+            work.close()
+            refuse_if_finalizing()
+            raise RuntimeError("this WriteBehind is closed")
+        self._behind.end_own_turns()  # A signal handler would wait for the call that it has interrupted.
+        self._complete(work)
 
-    def _result(self, call: Future[None]) -> None:
-        """Waits for a call. If this thread is interrupted, cancels it before the thread's next write."""
+    def _complete(self, work: Coroutine[Any, Any, None]) -> None:
         try:
-            call.result()
+            run_to_completion(work)
         except BaseException:
-            if call.cancel():
-                with suppress(_Stopped):
-                    self._run(asyncio.sleep(0))
+            self._behind.end_own_turns()  # The exception may have come from within a `finally`.
             raise
-
-    def _work(self) -> None:
-        try:
-            self._loop.run_forever()
-            if calls := asyncio.all_tasks(self._loop):  # Calls that other threads started during `close`.
-                self._loop.run_until_complete(asyncio.wait(calls))
-        finally:
-            self._worker.stop()
-            self._loop.close()
-
-
-def _raisable(error: BaseException) -> BaseException:
-    """Returns the error, or instead of StopIteration a RuntimeError, as Python does in coroutines.
-
-    asyncio's futures refuse StopIteration, so their waiters would hang.
-    """
-    if not isinstance(error, StopIteration):
-        return error
-    raised = RuntimeError("the function raised StopIteration, perhaps from next() on an empty iterator")
-    raised.__cause__ = error
-    return raised

@@ -139,7 +139,7 @@ def load_waiters(cache: Client, key: str) -> int:
 
 
 def is_verifier_blocked_or_done(queue: WriteBehind) -> bool:
-    return bool(queue._verifying._waiters) or not queue._verifier or queue._verifier.done()
+    return len(queue._verifying.turns) > 1 or not queue._verifier or queue._verifier.done()
 
 
 def background_threads(cache: SyncClient[Any]) -> set[object]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import AsyncExitStack, suppress
 from typing import Any
 
@@ -108,11 +107,9 @@ async def test_no_caller_waits_for_a_load_whose_last_step_is_cancelled(
 async def test_an_interrupted_thread_leaves_no_value_waiting_for_a_full_queue(
     stack: AsyncExitStack, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    address, may_save, result = address_of(await started(stack)), threading.Event(), Future.result
+    address, may_save = address_of(await started(stack)), threading.Event()
 
-    def interrupt(future: Future[object], timeout: float | None = None) -> object:
-        if future.done():
-            return result(future, timeout)
+    def interrupt(*_: object) -> None:
         monkeypatch.undo()
         raise KeyboardInterrupt
 
@@ -120,7 +117,7 @@ async def test_an_interrupted_thread_leaves_no_value_waiting_for_a_full_queue(
         with SyncClient(address, timeout=60) as cache:
             behind = cache.write_behind(lambda _: may_save.wait(), max_pending=1, max_batch=1)
             behind.set("first", b"v")
-            monkeypatch.setattr(Future, "result", interrupt)
+            monkeypatch.setattr("cacheservice.client.sync.write_behind.wait_in_thread", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 behind.set("k", b"abandoned")
             cache.set("k", b"later")
