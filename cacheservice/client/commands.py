@@ -394,7 +394,7 @@ class Commands(ABC, Generic[Value]):
                         errors[key] = InvalidArgument(str(error), field="value", bound="bytes")
             else:
                 keys = checked_keys(values)
-                contents = dict(zip(keys, map(self._values.encode, keys, values.values()), strict=True))
+                contents = dict(zip(keys, self._values.encode_all(keys, values.values()), strict=True))
             ttl_ms = checked_ttl("ttl", ttl)
             written = await self._command(lambda cache: cache._write_many(contents, ttl_ms, errors))
             return written | errors if return_errors else _raise_first(errors)
@@ -441,9 +441,10 @@ class Commands(ABC, Generic[Value]):
         Returns the results, and adds failures to `errors`.
         """
         results: dict[str, Any] = {}
-        late: CacheServiceError = DeadlineExceeded("the timeout passed before these keys were sent")
+        late: CacheServiceError | None = None
         for part in chunks:
             if self.nodes.time() >= deadlines[0]:
+                late = late or DeadlineExceeded("the timeout passed before these keys were sent")
                 errors |= dict.fromkeys(part, late)
                 continue
             try:
@@ -640,17 +641,17 @@ class Commands(ABC, Generic[Value]):
         deadlines = router.deadlines()
 
         async def write(part: list[str]) -> dict[str, SetResult]:
-            data = [contents[key] for key in part]
+            data = list(contents.values()) if len(part) == len(contents) else [contents[key] for key in part]
             if len(data[0]) <= MAX_ON_STREAM:
                 return await router.write_many(part, data, ttl_ms, deadlines)
             request = driver_pb2.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
             extra_seconds = deadlines[0] - self.nodes.time() - self._timeout
             return {part[0]: await self._execute(SetRpc(request, len(data[0])), extra_seconds)}
 
-        oversized = [key for key, data in contents.items() if len(data) > MAX_ON_STREAM]
-        batched = (
-            [key for key in contents if len(contents[key]) <= MAX_ON_STREAM] if oversized else [*contents]
-        )
+        batched, oversized = list(contents), []
+        if max(map(len, contents.values()), default=0) > MAX_ON_STREAM:
+            oversized = [key for key in batched if len(contents[key]) > MAX_ON_STREAM]
+            batched = [key for key in batched if len(contents[key]) <= MAX_ON_STREAM]
         with self._writing(contents):
             return await self._run_in_chunks(
                 [*parts(batched, MAX_KEYS_IN_FLIGHT), *parts(oversized, 1)], write, deadlines, errors
@@ -747,11 +748,18 @@ class Commands(ABC, Generic[Value]):
     async def _change(self, operation: Operation, extra_seconds: float = 0) -> Any:
         """Like `_execute`, for an operation that outdates the near cache's copy of its key."""
         self._router()  # Binds the client to the running event loop, which has its own copies.
+        if self._near is None:
+            return await self._execute(operation, extra_seconds)
         with self._writing((operation.key,)):
             return await self._execute(operation, extra_seconds)
 
     async def _execute_many(self, operations: Sequence[Operation], extra_seconds: float = 0) -> list[Any]:
         """Executes operations of one batch type on distinct keys. Returns a result or an error for each."""
+        if len(operations) == 1 and self._near is None:
+            try:
+                return [await self._execute(operations[0], extra_seconds)]
+            except CacheServiceError as error:
+                return [error]
         results: dict[str, Any] = {}
         batched = [each for each in operations if each.size <= MAX_ON_STREAM] if len(operations) > 1 else []
         with self._writing([each.key for each in operations if each.is_write] if self._near else ()):

@@ -116,11 +116,11 @@ class MultiKeyCaller(ResultReceiver):
         self._failed: dict[str, CacheServiceError] = {}
 
     def done(self, keys: Sequence[str], results: Sequence[Any]) -> None:
-        # Comparing each value with None takes ten times as long.
-        if all(results):
-            self._results.update(zip(keys, results, strict=True))
-        else:
-            self._results.update(pair for pair in zip(keys, results, strict=True) if pair[1] is not None)
+        check_rows(results, len(keys))
+        names, found = list(keys), self._results
+        for row, result in enumerate(list(results)):
+            if result is not None:
+                found[names[row]] = result
         self._complete(len(keys))
 
     def failed(self, row: int, key: str, error: CacheServiceError) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypedDict, TypeVar, cast
+from typing import Any, Final, Generic, TypedDict, TypeVar
 
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.host import CollectionHost
 from cacheservice.client.loading.load import CachingOptions, in_loader
 from cacheservice.client.values.arguments import (
     Duration,
+    are_ascii,
     checked_int64,
     checked_text,
     checked_texts,
@@ -79,13 +80,14 @@ class Members(Generic[Member]):
         return checked_text("member", member if isinstance(member, str) else str(member))
 
     def texts(self, members: Iterable[Member]) -> list[str]:
-        return [self.text(member) for member in members]
+        given: list[Any] = list(members)
+        return given if self.kind is str and are_ascii(given) else list(map(self.text, given))
 
     def read(self, texts: Iterable[str]) -> list[Member]:
         """Converts texts to members. Raises UndecodableValue if a member was written as another type."""
         kind: Any = self.kind
         if kind is str:
-            return cast("list[Member]", list(texts))
+            return list(texts)  # type: ignore[arg-type]
         try:
             return list(map(kind, texts))
         except Exception as error:

@@ -147,8 +147,9 @@ class Hash(Collection[Value]):
         return self._read(driver_pb2.HashGetRequest(key=self.key, names=names))
 
     def _all_fields(self, found: Any) -> dict[str, Value]:
-        decode = self._client.values.decode
-        return {field.name: decode(self.key, field.value) for field in found.fields[:]}
+        fields = found.fields[:]
+        values = self._client.values.decode_all(self.key, [field.value for field in fields])
+        return {field.name: value for field, value in zip(fields, values, strict=True)}
 
     def _fields(self, found: Any) -> dict[str, Value]:
         return self._client.values.read_many({field.name: field.value for field in found.fields[:]})

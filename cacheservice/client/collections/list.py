@@ -7,6 +7,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import repeat
 from math import inf
 from time import monotonic
 from typing import Any, Final, Unpack
@@ -210,8 +211,8 @@ class ValueList(Collection[Value]):
 
     def _push_request(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:
         check_iterable(name, elements, "values")
-        encode = self._client.values.encode
-        return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
+        encoded = self._client.values.encode_all(repeat(self.key), elements)
+        return pb.ListPushRequest(key=self.key, elements=encoded)
 
     def _positions(self, first: int, count: int | None) -> driver_pb2.ListRangeRequest:
         return driver_pb2.ListRangeRequest(
@@ -226,10 +227,11 @@ class ValueList(Collection[Value]):
         elements = found.elements[:]
         if isinstance(found, pb.ListPushRequest):
             elements = elements[request.first :][: request.count or None]
-        decode = self._client.values.decode
-        return [decode(self.key, data, Reading.ELEMENT) for data in elements]
+        return self._client.values.decode_all(self.key, elements, Reading.ELEMENT)
 
-    async def _decode_popped(self, pop: Pop, encoded: Sequence[bytes]) -> list[Value]:
+    async def _decode_popped(self, pop: Pop, encoded: list[bytes]) -> list[Value]:
+        if self._client.values.are_plain(encoded):
+            return self._client.values.decode_all(self.key, encoded, Reading.ELEMENT)
         elements: list[Value] = []
         errors: dict[int, UndecodableValue] = {}
         for position, data in enumerate(encoded):

@@ -297,10 +297,10 @@ class SortedSet(Collection[Value], Generic[Member, Value]):
     def _add_request(self, scores: Mapping[Member, float], name: str = "scores") -> pb.SortedSetAddRequest:
         check_mapping(name, scores, "members to scores")
         request = pb.SortedSetAddRequest(key=self.key)
-        add, text = request.members.add, self._members.text
-        for member, score in scores.items():
+        add = request.members.add
+        for text, score in zip(self._members.texts(scores), scores.values(), strict=True):
             scored = add()
-            scored.member, scored.score = text(member), checked_score("a score", score)
+            scored.member, scored.score = text, checked_score("a score", score)
         return request
 
     def _scores(self, members: Iterable[Member]) -> Awaitable[Any]:

@@ -166,8 +166,9 @@ class ValueBackend:
         else:
             request.value = fill.data
             request.ttl_seconds = options.ttl_ms / 1_000
-            request.stale_seconds = options.stale_ms / 1_000
-            request.stale_if_error_seconds = options.stale_if_error_ms / 1_000
+            if options.stale_ms or options.stale_if_error_ms:
+                request.stale_seconds = options.stale_ms / 1_000
+                request.stale_if_error_seconds = options.stale_if_error_ms / 1_000
             request.load_seconds = fill.load_seconds
         return request
 

@@ -12,6 +12,7 @@ from collections import abc
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import repeat
 from math import inf
 from time import monotonic
 from typing import Any, Generic, Literal, Protocol, Unpack, get_args, overload
@@ -301,7 +302,7 @@ class SyncCommands(ABC, Generic[Value]):
                         errors[key] = InvalidArgument(str(error), field="value", bound="bytes")
             else:
                 keys = checked_keys(values)
-                contents = dict(zip(keys, map(self._values.encode, keys, values.values()), strict=True))
+                contents = dict(zip(keys, self._values.encode_all(keys, values.values()), strict=True))
             ttl_ms = checked_ttl("ttl", ttl)
             written = self._command(lambda cache: cache._write_many(contents, ttl_ms, errors))
             return written | errors if return_errors else _raise_first(errors)
@@ -706,10 +707,10 @@ class SyncSortedSet(SyncCollection[Value], Generic[Member, Value]):
     def _add_request(self, scores: Mapping[Member, float], name: str = "scores") -> pb.SortedSetAddRequest:
         check_mapping(name, scores, "members to scores")
         request = pb.SortedSetAddRequest(key=self.key)
-        add, text = (request.members.add, self._members.text)
-        for member, score in scores.items():
+        add = request.members.add
+        for text, score in zip(self._members.texts(scores), scores.values(), strict=True):
             scored = add()
-            scored.member, scored.score = (text(member), checked_score("a score", score))
+            scored.member, scored.score = (text, checked_score("a score", score))
         return request
 
     def _scores(self, members: Iterable[Member]) -> Any:
@@ -840,8 +841,9 @@ class SyncHash(SyncCollection[Value]):
         return self._read(driver_pb2.HashGetRequest(key=self.key, names=names))
 
     def _all_fields(self, found: Any) -> dict[str, Value]:
-        decode = self._client.values.decode
-        return {field.name: decode(self.key, field.value) for field in found.fields[:]}
+        fields = found.fields[:]
+        values = self._client.values.decode_all(self.key, [field.value for field in fields])
+        return {field.name: value for field, value in zip(fields, values, strict=True)}
 
     def _fields(self, found: Any) -> dict[str, Value]:
         return self._client.values.read_many({field.name: field.value for field in found.fields[:]})
@@ -999,8 +1001,8 @@ class SyncValueList(SyncCollection[Value]):
 
     def _push_request(self, elements: Iterable[Value], name: str = "elements") -> pb.ListPushRequest:
         check_iterable(name, elements, "values")
-        encode = self._client.values.encode
-        return pb.ListPushRequest(key=self.key, elements=[encode(self.key, element) for element in elements])
+        encoded = self._client.values.encode_all(repeat(self.key), elements)
+        return pb.ListPushRequest(key=self.key, elements=encoded)
 
     def _positions(self, first: int, count: int | None) -> driver_pb2.ListRangeRequest:
         return driver_pb2.ListRangeRequest(
@@ -1015,10 +1017,11 @@ class SyncValueList(SyncCollection[Value]):
         elements = found.elements[:]
         if isinstance(found, pb.ListPushRequest):
             elements = elements[request.first :][: request.count or None]
-        decode = self._client.values.decode
-        return [decode(self.key, data, Reading.ELEMENT) for data in elements]
+        return self._client.values.decode_all(self.key, elements, Reading.ELEMENT)
 
-    def _decode_popped(self, pop: Pop, encoded: Sequence[bytes]) -> list[Value]:
+    def _decode_popped(self, pop: Pop, encoded: list[bytes]) -> list[Value]:
+        if self._client.values.are_plain(encoded):
+            return self._client.values.decode_all(self.key, encoded, Reading.ELEMENT)
         elements: list[Value] = []
         errors: dict[int, UndecodableValue] = {}
         for position, data in enumerate(encoded):

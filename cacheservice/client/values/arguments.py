@@ -69,9 +69,34 @@ def checked_texts(name: str, texts: Any, kind: str) -> tuple[str, ...]:
     return tuple([checked_text(kind, text) for text in texts])
 
 
+def are_ascii(given: list[Any]) -> bool:
+    """Whether each is exactly a str of ASCII, which `checked_text` would return as it is."""
+    for each in given:
+        if type(each) is not str:
+            return False
+        text: str = each
+        if not text.isascii():
+            return False
+    return True
+
+
+def are_bytes_below(given: list[Any], limit: bytes) -> bool:
+    """Whether each is exactly a bytes object that sorts before `limit`. None does before an empty one."""
+    if not limit:
+        return not given
+    first = limit[0]
+    for each in given:
+        if type(each) is not bytes:
+            return False
+        data: bytes = each
+        if data and data[0] >= first and each >= limit:
+            return False
+    return True
+
+
 def check_iterable(name: str, given: object, of: str = "str") -> None:
     """Raises TypeError if `given` is a single str, or not iterable, where several are expected."""
-    if type(given) is tuple or type(given) is list:
+    if type(given) is tuple or type(given) is list or type(given) is dict:
         return
     if isinstance(given, str | bytes):
         raise TypeError(

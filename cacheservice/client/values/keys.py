@@ -43,11 +43,7 @@ def valid_keys(keys: Iterable[str], refused: dict[str, Any]) -> list[str]:
 
 def checked_keys(keys: Iterable[str]) -> list[str]:
     """Returns the keys without duplicates, in their order. Raises InvalidArgument for an invalid key."""
-    checked = distinct(keys)
-    try:
-        lengths = list(map(len, checked))
-        if all(lengths) and max(lengths, default=0) <= MAX_KEY_BYTES and all(map(str.isascii, checked)):
-            return checked
-    except TypeError:
-        pass  # A key is not a str. The check below reports which.
-    return list(map(checked_key, checked))
+    checked: list[Any] = distinct(keys)
+    for key in checked:
+        checked_key(key)
+    return checked

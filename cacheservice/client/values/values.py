@@ -11,7 +11,7 @@ from enum import Enum, auto
 from inspect import getattr_static, isfunction
 from typing import Any, Final, Generic, TypeVar, cast
 
-from cacheservice.client.values.arguments import checked_uint64
+from cacheservice.client.values.arguments import are_bytes_below, checked_uint64
 from cacheservice.client.values.codecs import Codec, MsgspecCodec, Value
 from cacheservice.client.values.typed import PydanticCodec
 from cacheservice.errors import InvalidArgument, UndecodableValue, format_key
@@ -123,7 +123,16 @@ class Values(Generic[Value]):
         else:
             hint = "with codec=JsonCodec(), or through cache.typed(TYPE), a client accepts other types"
             raise TypeError(f"a value must be bytes, not {type(value).__name__}; {hint}")
-        return compress(data, MAX_BYTES if self._compress_above is None else self._compress_above)
+        if self._compress_above is None:
+            return data if data < _MARKED else compress(data, MAX_BYTES)
+        return compress(data, self._compress_above)
+
+    def encode_all(self, keys: Iterable[str], values: Iterable[Value]) -> list[bytes]:
+        """Encodes values in their order. The keys are for messages."""
+        given: list[Any] = list(values)
+        if self._compress_above is None and are_bytes_below(given, self.plain_below):
+            return given
+        return list(map(self.encode, keys, given))
 
     def decode(self, key: str, data: bytes, reading: Reading = _ENTRY) -> Value:
         """Decodes a value. Raises UndecodableValue if it was written with another codec or is damaged."""
@@ -148,6 +157,12 @@ class Values(Generic[Value]):
         decoded: Value = value
         return decoded
 
+    def decode_all(self, key: str, data: list[bytes], reading: Reading = _ENTRY) -> list[Value]:
+        """Like `decode`, for the elements of a collection."""
+        if are_bytes_below(data, self.plain_below):
+            return data  # type: ignore[return-value]
+        return [self.decode(key, each, reading) for each in data]
+
     def can_decode(self, data: bytes) -> bool:
         try:
             self.decode("", data, Reading.LOADED)
@@ -169,7 +184,7 @@ class Values(Generic[Value]):
 
     def are_plain(self, data: Iterable[bytes]) -> bool:
         """Whether all of the data is its own value."""
-        return self.codec is None and max(data, default=b"") < self.plain_below
+        return self.codec is None and are_bytes_below(list(data), self.plain_below)
 
     def read_all(
         self, names: Sequence[str], data: Sequence[bytes], missing: Collection[int]
