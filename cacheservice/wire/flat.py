@@ -18,12 +18,13 @@ A request leaves at once if both it and the request before it found their stream
 a message.
 
 For stubs, wire/flat.py also reads a `Get` that has only a key, and a `Set` that has only a key, a value,
-`ttl_seconds`, `stale_seconds`, `load_seconds` and a lease token. It writes their usual responses.
+`ttl_seconds`, `stale_seconds`, `load_seconds` and a lease token. It writes their usual responses. A
+loaded value takes that way within a flat message too, so that a miss and its load need no protobuf.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 
 from google.protobuf.message_factory import GetMessageClass
@@ -456,6 +457,31 @@ def read_set_request(message: bytes) -> SetFields | None:
         else:
             return None
     return fields
+
+
+def write_fill(
+    ttl_ms: int, stale_ms: int, load_seconds: float, tags: Iterable[str], token: bytes, stale_if_error_ms: int
+) -> bytes:
+    """Returns the SetRequest of a loaded value, without its key and value."""
+    out = BytesWriter()
+    _write_seconds(out, 0x19, ttl_ms)
+    _write_seconds(out, 0x21, stale_ms)
+    out.append(0x29)
+    write_f64_le(out, load_seconds)
+    for tag in tags:
+        _write_delimited(out, 0x32, tag.encode())
+    _write_delimited(out, 0x52, token)
+    _write_seconds(out, 0x61, stale_if_error_ms)
+    return out.getvalue()
+
+
+def write_set_request(key: str, value: bytes, rest: bytes) -> bytes:
+    """Returns a SetRequest whose other fields are `rest`."""
+    out = BytesWriter()
+    _write_delimited(out, 0x0A, key.encode())
+    _write_delimited(out, 0x12, value)
+    out.write(rest)
+    return out.getvalue()
 
 
 def write_set_response(outcome: int, version: int, replicas: int, reason: int) -> bytes:

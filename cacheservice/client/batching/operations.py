@@ -67,6 +67,8 @@ _TOUCHED: Final[int] = pb.TOUCH_OUTCOME_TOUCHED
 _DONE: Final[int] = collections_pb2.COLLECTION_OUTCOME_DONE
 _ALREADY_DONE: Final[int] = collections_pb2.COLLECTION_OUTCOME_ALREADY_DONE
 _LOOKUP: Final = flat.RPC_BY_REQUEST[driver_pb2.GetRequest]
+_SET: Final = flat.RPC_BY_REQUEST[driver_pb2.SetRequest]
+_STORED_FIELD: Final = flat.write_set_response(_STORED, 0, 0, 0)
 _HASH_GET: Final = flat.RPC_BY_REQUEST[driver_pb2.HashGetRequest]
 _HASH_SET: Final = flat.RPC_BY_REQUEST[collections_pb2.HashSetRequest]
 
@@ -428,6 +430,43 @@ class SetRpc(RpcOperation):
 
     def result_of(self, response: Any) -> Any:
         return _set_result(response)
+
+
+class StoreLoaded(RequestOperation):
+    """A write under a lease; `rest` is from `flat.write_fill`. Its result is (stored, NotStoredReason)."""
+
+    def __init__(self, key: str, data: bytes, rest: bytes) -> None:
+        super().__init__(_SET, OperationBatch, flat.KEY_RPC, key, b"")
+        self.numbers, self.size = (_SET.number, 0, 0), len(data)
+        if self.size < MAX_FLAT_BYTES:
+            self.size += len(key.encode()) + len(rest) + 7  # With the tags and lengths of key and value.
+        self._data = data
+        self._rest = rest
+
+    @property
+    def request(self) -> Any:
+        request = driver_pb2.SetRequest()
+        self._fill_request(request)
+        return request
+
+    def serialize(self) -> bytes:
+        self.value = flat.write_set_request(self.key, self._data, self._rest)
+        return super().serialize()
+
+    def fill(self, message: driver_pb2.KeyOperation) -> None:
+        self._fill_request(message.set)
+
+    def _fill_request(self, request: Any) -> None:
+        request.MergeFromString(self._rest)
+        request.key, request.value = self.key, self._data
+
+    def flat_result(self, response: FlatResponse) -> Any:
+        if response.value.startswith(_STORED_FIELD):
+            return True, 0
+        return self.result_of(self.rpc.parse_response(response.value))
+
+    def result_of(self, response: Any) -> Any:
+        return response.outcome == _STORED, response.reason
 
 
 class DeleteIfVersion(RpcOperation):

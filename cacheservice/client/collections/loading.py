@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from cacheservice.client.batching.batch import LeasedRead, Operation
+from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.collections.collection import EXISTS, request_in
 from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
 from cacheservice.client.loading.single_flight import SingleFlight
@@ -41,24 +42,24 @@ class CollectionBackend(ValueBackend):
             return LeasedRead(response.value, is_servable=True)
         return _existence(LeasedRead.of(response))
 
-    def _request(self, fill: Fill) -> Any:
+    def _operation(self, fill: Fill) -> Operation:
         if fill.data is None:
-            return super()._request(fill)  # An empty collection is cached as absent.
+            return super()._operation(fill)  # An empty collection is cached as absent.
         request = request_in(driver_pb2.KeyOperation.FromString(fill.data))
         options = request.options
         options.ttl_seconds = fill.options.ttl_ms / 1_000
         options.tags.extend(fill.options.tags)
         options.lease_token = fill.token
-        return request
+        return RpcOperation(fill.key, request, len(fill.data))
 
     def _outcome(self, response: Any) -> FillOutcome:
-        if isinstance(response, driver_pb2.SetResponse):
+        if isinstance(response, tuple):
             return super()._outcome(response)
         is_void = response.state.outcome == collections_pb2.COLLECTION_OUTCOME_LEASE_VOID
         return FillOutcome.OUTDATED if is_void else FillOutcome.STORED
 
     def is_too_large(self, fill: Fill, error: CacheServiceError) -> bool:
-        request = self._request(fill)
+        request = fill.data and request_in(driver_pb2.KeyOperation.FromString(fill.data))
         counts = [len(getattr(request, name, ())) for name in ("members", "fields", "elements")]
         return max(counts) > MAX_BATCH or super().is_too_large(fill, error)
 

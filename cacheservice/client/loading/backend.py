@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from cacheservice.client.batching.batch import NO_VALUE, LeasedRead, Operation, is_too_large, new_query_id
-from cacheservice.client.batching.operations import RpcOperation
+from cacheservice.client.batching.operations import RpcOperation, StoreLoaded
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions, Completion
 from cacheservice.client.values.values import Values
@@ -16,8 +16,11 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, Overloaded
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
+from cacheservice.wire.flat import write_fill
 
 _log = logging.getLogger(__name__)
+
+_ABSENT = driver_pb2.SetRequest(absent=True).SerializeToString()
 
 T = TypeVar("T")
 CallPrimary = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, float], Awaitable[Any]]
@@ -151,31 +154,24 @@ class ValueBackend:
         self, fills: Sequence[Fill], extra_seconds: float
     ) -> list[FillOutcome | CacheServiceError]:
         """Stores loaded values, and returns the outcome of each. Safe to retry: a lease works only once."""
-        operations = [RpcOperation(fill.key, self._request(fill), len(fill.data or b"")) for fill in fills]
-        responses = await self.host.execute_many(operations, extra_seconds)
-        return [each if isinstance(each, CacheServiceError) else self._outcome(each) for each in responses]
+        results = await self.host.execute_many([self._operation(fill) for fill in fills], extra_seconds)
+        return [each if isinstance(each, CacheServiceError) else self._outcome(each) for each in results]
 
-    def _request(self, fill: Fill) -> Any:
-        options = fill.options
-        request = driver_pb2.SetRequest(key=fill.key, lease_token=fill.token)
-        if options.tags:
-            request.tags.extend(options.tags)
-        if fill.data is None:
-            request.absent = True
-            request.ttl_seconds = options.absent_ttl_ms / 1_000
-        else:
-            request.value = fill.data
-            request.ttl_seconds = options.ttl_ms / 1_000
-            if options.stale_ms or options.stale_if_error_ms:
-                request.stale_seconds = options.stale_ms / 1_000
-                request.stale_if_error_seconds = options.stale_if_error_ms / 1_000
-            request.load_seconds = fill.load_seconds
-        return request
+    def _operation(self, fill: Fill) -> Operation:
+        key, token, data, options, seconds = fill
+        if data is None:
+            rest = write_fill(options.absent_ttl_ms, 0, 0.0, options.tags, token, 0)
+            return StoreLoaded(key, b"", rest + _ABSENT)
+        rest = write_fill(
+            options.ttl_ms, options.stale_ms, seconds, options.tags, token, options.stale_if_error_ms
+        )
+        return StoreLoaded(key, data, rest)
 
     def _outcome(self, response: Any) -> FillOutcome:
-        if response.outcome == pb.SET_OUTCOME_STORED:
+        is_stored, reason = response
+        if is_stored:
             return FillOutcome.STORED
-        is_valid = response.reason == driver_pb2.NOT_STORED_REASON_NO_TTL
+        is_valid = reason == driver_pb2.NOT_STORED_REASON_NO_TTL
         return FillOutcome.NOT_STORED if is_valid else FillOutcome.OUTDATED
 
     def is_too_large(self, fill: Fill, error: CacheServiceError) -> bool:  # noqa: ARG002

@@ -7,6 +7,8 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cacheservice.client.loading.backend import Fill, ValueBackend
+from cacheservice.client.loading.load import CachingOptions
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import InvalidArgument
 from cacheservice.node.operations import NotStored, Set, SetResult
@@ -52,6 +54,29 @@ def test_other_bytes_are_left_to_protobuf_or_read_alike(usual: Any, other: bytes
     for message in (sent + other, sent + sent, sent[:at] + other, sent[:at] + other + sent[at + 1 :]):
         if (write := decode.usual_set(message)) is not None:
             assert fields_of(write) == fields_of(by_protobuf(message))
+
+
+@given(
+    st.text(min_size=1),
+    st.none() | st.binary() | st.just(bytes(20_000)),
+    st.binary(min_size=1),
+    st.tuples(*[st.integers(0, 2**40)] * 4),
+    st.lists(st.text()),
+    st.floats(0, 100),
+)
+def test_a_loaded_value_is_written_as_protobuf_reads_it(key, data, token, times, tags, seconds):
+    options = CachingOptions(*times, tuple(tags))
+    operation = ValueBackend(None)._operation(Fill(key, token, data, options, seconds))
+    ttl, stale, stale_if_error, absent_ttl = (each / 1_000 for each in times)
+    expected = pb.SetRequest(key=key, lease_token=token, tags=tags, ttl_seconds=absent_ttl, absent=True)
+    if data is not None:
+        expected.value, expected.absent, expected.load_seconds = data, False, seconds
+        expected.ttl_seconds, expected.stale_seconds = ttl, stale
+        expected.stale_if_error_seconds = stale_if_error
+    alone, batched = pb.ExchangeRequest.FromString(operation.serialize()).flat.value, pb.KeyOperation()
+    operation.fill(batched)
+    assert pb.SetRequest.FromString(alone) == batched.set == operation.request == expected
+    assert len(alone) <= operation.size
 
 
 def test_no_other_field_is_overlooked() -> None:
