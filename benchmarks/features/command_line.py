@@ -77,7 +77,7 @@ ROWS = (
     once("invalidate_prefix", "--scan, xargs and UNLINK", ALL_ENTRIES, BATCH,
          "{cli} invalidate --prefix {key}:",
          "{cli} --scan --count 1000 --pattern '{key}:*' | xargs {cli} unlink", leaves=is_empty),
-    Row("backup", "--rdb", ALL_ENTRIES, BATCH, "{cli} backup --overwrite {output}", "{cli} --rdb {output}"),
+    Row("backup", "--rdb", ALL_ENTRIES, BATCH, "{cli} backup {output}", "{cli} --rdb {output}"),
     once("restore", "loading an RDB file", ALL_ENTRIES, None, "{cli} restore {backup}", RELOAD,
          leaves=has_batch),
     once("import, an RDB file", "loading it", ALL_ENTRIES, None, "{cli} import {rdb}", RELOAD,
@@ -104,7 +104,9 @@ def shell(command: str, server: Server, **names: object) -> bytes:
     # An installed program has its bytecode.
     environment = os.environ | {"CACHESERVICE_TARGET": server.address, "PYTHONDONTWRITEBYTECODE": ""}
     command = command.format(cli=shlex.join(cli), **words)
-    ended = subprocess.run(command, shell=True, cwd=ROOT, env=environment, capture_output=True)
+    # The start of a shell would count much beside that of valkey-cli.
+    arguments = ["sh", "-c", command] if "|" in command else shlex.split(command)
+    ended = subprocess.run(arguments, cwd=ROOT, env=environment, capture_output=True)
     if ended.returncode:
         raise RuntimeError(f"{command:.200} has failed: {ended.stderr.decode()}")
     return ended.stdout
@@ -132,6 +134,7 @@ def start() -> Iterator[Driver]:
         def inputs(command: str, server: Server, key: str, size: int) -> dict[str, object]:
             """Makes what the command reads, and returns the names that it may use."""
             backup = folder / f"backup-{size}"
+            (folder / "output").unlink(missing_ok=True)
             names = {"key": key, "value": value(size).decode(), "output": folder / "output", "backup": backup}
             if "{backup}" in command and not backup.exists():
                 BATCH(server, [key], size)

@@ -13,7 +13,7 @@
     redis       the Redis port, under redis-py and valkey-benchmark
     cli         the command line, beside valkey-cli
 
-It takes about six minutes, and needs Linux, Go, npm and Maven. Each side has one server. A row has a small
+It takes six to ten minutes, and needs Linux, Go, npm and Maven. Each side has one server. A row has a small
 input, and a large one of ten times the size. The four take turns, and every result is checked. A ratio is our
 time divided by the peer's, as the median of the rounds, and pairs of figures are "ours / the peer's". Growth
 is our time for the large input divided by that for the small one, and is marked if it is above 13. A server's
@@ -37,7 +37,7 @@ import redis
 import uvloop
 
 from benchmarks.features import command_line, python, python_rows, redis_port, table, workers
-from benchmarks.features.measure import Driver, four_servers, measure
+from benchmarks.features.measure import Driver, four_servers, measure, warm_up
 from benchmarks.features.rows import Row
 from benchmarks.harness.unavailable import BenchmarkImpossible
 
@@ -46,7 +46,7 @@ class Interface(NamedTuple):
     rows: Sequence[Row]
     start: Callable[[], AbstractContextManager[Driver]]
     warm_up_seconds: float = 0
-    """How long the turns of `get` and `set` are that a compiler gets before the first row."""
+    """For each row, before the first is timed."""
 
 
 INTERFACES = {
@@ -55,7 +55,7 @@ INTERFACES = {
     "asyncio": Interface(python_rows.ROWS, partial(nullcontext, python.asynchronous)),
     "tasks": Interface(python_rows.CONCURRENT_ROWS, partial(nullcontext, python.asynchronous)),
     "go": Interface(workers.CLIENT_ROWS, partial(workers.go, "client")),
-    "typescript": Interface(workers.CLIENT_ROWS, workers.node, 0.2),
+    "typescript": Interface(workers.CLIENT_ROWS, workers.node, 0.3),
     "java": Interface(workers.JAVA_ROWS, workers.java, 1.0),
     "redis": Interface(redis_port.ROWS, partial(nullcontext, redis_port.driver)),
     "cli": Interface(command_line.ROWS, command_line.start),
@@ -66,9 +66,12 @@ async def run(name: str, rows: Sequence[Row], rounds: int, seconds: float) -> li
     """Returns the results of the rows that have worked, and prints the errors of the others."""
     interface, results = INTERFACES[name], []
     with four_servers() as four, interface.start() as driver:
-        for row in interface.rows if interface.warm_up_seconds else ():
-            if row.name in ("get", "set"):
-                await measure(name, driver, row, four, 2, interface.warm_up_seconds / 2)
+        if interface.warm_up_seconds:
+            # All rows share the code of these two, whichever are chosen.
+            await warm_up(driver, python_rows.named("get; set"), four, 5 * interface.warm_up_seconds)
+            await warm_up(
+                driver, [row for row in rows if not row.size.is_bulk], four, interface.warm_up_seconds
+            )
         for row in rows:
             gc.collect()
             gc.freeze()  # A full collection of the modules and the inputs would take as long as a turn.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -93,6 +94,16 @@ async def taker(driver: Driver, row: Row, server: Server, size: int) -> AsyncIte
         yield take
     if row.leaves and not row.leaves(server.redis, shared[0], size):
         raise RuntimeError(f"the calls have not done their work on {server.address}")
+
+
+async def warm_up(driver: Driver, rows: Sequence[Row], four: Sequence[Server], seconds: float) -> None:
+    """Gives a just-in-time compiler so many seconds of each row's calls. Our side has far more code."""
+    for row in rows:
+        for server, length in ((four[0], seconds), (four[1], seconds / 4)):
+            async with taker(driver, row, server, row.size.small) as take:
+                end = time.monotonic() + length
+                while time.monotonic() < end:
+                    await take(SHARED_KEYS)
 
 
 async def measure(

@@ -88,6 +88,7 @@ def java() -> Iterator[Driver]:
             return Path(folder, "jars").read_text()
 
         class_path = f"{client}/target/classes:{jars(client, 'compile')}:{jars(HERE / 'java')}"
-        options = "-XX:+UseSerialGC", "-Xms512m", "--sun-misc-unsafe-memory-access=allow", "-cp", class_path
+        options = "-XX:+UseSerialGC", "-Xms512m", "--sun-misc-unsafe-memory-access=allow"
+        options += "--enable-native-access=ALL-UNNAMED", "-cp", class_path
         with worker(program("java"), *options, HERE / "java/Worker.java") as driver:
             yield driver
