@@ -79,18 +79,16 @@ class _BlockingQueue(WriteBehind):
         self._writing.stop()
         self._checking.stop()
 
-    def end_own_turns(self) -> bool:
-        """Ends the turns of this thread's interrupted calls. Returns whether there were any."""
+    def end_own_turns(self) -> None:
+        """Ends the turns of this thread's interrupted calls, which a signal handler's call would wait for."""
         if not (self._order.turns or self._verifying.turns):
-            return False
+            return
         turns = list(self._order.turns) + list(self._verifying.turns)
-        own = [turn for turn in turns if turn.thread == threading.get_ident()]
-        for turn in own:
+        for turn in [turn for turn in turns if turn.thread == threading.get_ident()]:
             self._verifying.leave(turn)
             self._end_turn(turn)
             if turn.called is not None:
                 turn.called.complete()  # If it goes on waiting, it lines up again.
-        return bool(own)
 
     def report_unsaved(self) -> None:
         self._report_unsaved()
@@ -148,6 +146,8 @@ class SyncWriteBehind:
         self._behind = _BlockingQueue(cache, writer, max_pending, max_batch, wait)
         self._process = os.getpid()
         self._is_stopped = False
+        self._calls: dict[Any, int] = {}
+        """The coroutines of the calls in progress, with their threads."""
         uwsgi.warn_of_fork()
         uwsgi.require_threads("the values of write_behind")
         self._behind.start()
@@ -188,7 +188,9 @@ class SyncWriteBehind:
             return
         refuse_if_finalizing()
         # A call that a signal handler has interrupted may go on afterwards, and then needs the threads.
-        is_nested = self._behind.end_own_turns()
+        is_nested = any(
+            call.cr_running and thread == threading.get_ident() for call, thread in self._calls.copy().items()
+        )
         try:
             self._complete(self._behind.close())
         except WrongFunction:
@@ -219,12 +221,16 @@ class SyncWriteBehind:
             work.close()
             refuse_if_finalizing()
             raise RuntimeError("this WriteBehind is closed")
-        self._behind.end_own_turns()  # A signal handler would wait for the call that it has interrupted.
         self._complete(work)
 
     def _complete(self, work: Coroutine[Any, Any, None]) -> None:
         try:
+            self._calls[work] = threading.get_ident()
+            self._behind.end_own_turns()
             run_to_completion(work)
         except BaseException:
             self._behind.end_own_turns()  # The exception may have come from within a `finally`.
+            work.close()
             raise
+        finally:
+            self._calls.pop(work, None)

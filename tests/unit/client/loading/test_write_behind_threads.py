@@ -1,13 +1,17 @@
 """A write-behind queue that threads share, and whose calls signal handlers interrupt."""
 
 import asyncio
+import itertools
 import signal
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
 from cacheservice import SyncClient
+from cacheservice.client.loading import turns, write_behind
 from cacheservice.client.loading.write_behind import CALLS_BEFORE_VERIFYING, CacheAccess, WriteBehind
 from cacheservice.client.values.results import SetResult
 from cacheservice.testing import LocalCluster
@@ -120,6 +124,56 @@ def test_the_value_of_a_signal_handler_follows_that_of_the_interrupted_call(cach
         behind.set("follows:a", b"1")
     assert database == {"follows:a": b"2"}
     assert cache.get("follows:a") in (None, b"2")
+
+
+def interrupt_at(line, call, handler):
+    """Runs `handler` before that many lines of the queue's coroutines. Returns whether the call had them."""
+    lines = itertools.count()
+
+    def trace(frame, event, _):
+        if event == "line" and next(lines) == line:
+            handler()
+        return trace if frame.f_code.co_filename in (write_behind.__file__, turns.__file__) else None
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        call()
+    except KeyboardInterrupt:
+        pass
+    except RuntimeError as error:
+        if "is closed" not in str(error):
+            raise
+    finally:
+        sys.settrace(previous)
+    return next(lines) > line
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["set", "discard", "flush"])
+@pytest.mark.parametrize("reaction", ["raise", "write", "close"])
+def test_a_call_may_be_interrupted_at_any_line(cache, method, reaction):
+    def handler():
+        if reaction == "raise":
+            raise KeyboardInterrupt
+        behind.set(key, b"handler")
+        behind.flush()
+        if reaction == "close":
+            behind.close()
+
+    for line in itertools.count():
+        database, key = {}, f"sweep:{method}:{reaction}:{line}"
+        with cache.write_behind(database.update, max_pending=2, max_batch=1) as behind:
+            behind.set(key, b"first")
+            call = partial(
+                getattr(behind, method), *{"set": (key, b"call"), "discard": (key,)}.get(method, ())
+            )
+            was_interrupted = interrupt_at(line, call, handler)
+        assert not behind.pending
+        assert cache.get(key) in (None, database.get(key))
+        if not was_interrupted:
+            break
+    assert line > 20
 
 
 async def test_calls_without_a_gap_delay_a_verification_by_a_bounded_number():
