@@ -86,6 +86,8 @@ class Numbering:
     def send(self, source: Source, value: bytes, matched: str = "") -> int:
         """Numbers a message and queues it for all sessions. Returns the number of their subscribers."""
         self.sequence += 1
+        if not self.sessions:
+            return 0
         delivery = Delivery(source, self.position, value, None, matched)
         subscribers = 0
         for session in self.sessions:
@@ -156,7 +158,8 @@ class TopicPrimary:
                 members=str(members),
                 min_members=str(self._min_members),
             )
-        if not self._owns(topic):
+        owners = self._peers.view.owners(topic)
+        if self._peers.node_id not in owners:
             raise WrongOwner(f"this node does not own the topic {format_key(topic)}")
         if self._moves.is_moving(topic):
             raise WrongOwner(f"the topic {format_key(topic)} is moving to another node")
@@ -165,7 +168,8 @@ class TopicPrimary:
         for pattern, (numbering, matches) in self._patterns.items():
             if topic.startswith(pattern.prefix) and matches(topic):
                 subscribers += numbering.send(pattern, value, topic)
-        self._mark_unreported(topic)
+        if owners[0] != self._peers.node_id:
+            self._mark_unreported(topic)
         return subscribers
 
     async def flush(self, topic: str, timeout_ms: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Container, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from random import Random
@@ -192,7 +192,7 @@ class Topics:
 
     def publish_now(self, topic: str, value: bytes, publisher: Publisher) -> int | None:
         """Like `publish`, without the cost of a task. Returns None if the message needs `publish`."""
-        owner = self._owner(topic, set())
+        owner = self._owner(topic, ())
         is_flushed = publisher.unflushed in (None, (owner, topic))
         if owner != self._peers.node_id or not is_flushed or len(value) > self._max_value_bytes:
             return None
@@ -293,12 +293,17 @@ class Topics:
         for listening in list(self._listenings):
             listening.end(reason)
 
-    def _owner(self, topic: str, unreachable: set[str]) -> str:
+    def _owner(self, topic: str, unreachable: Container[str]) -> str:
         """Returns the topic's acting primary: an owner outside `unreachable`, preferably a healthy one."""
-        owners = [owner for owner in self._peers.view.owners(topic) if owner not in unreachable]
-        if not owners:
+        first = ""
+        for owner in self._peers.view.owners(topic):
+            if owner not in unreachable:
+                if owner not in self._peers.unreachable:
+                    return owner
+                first = first or owner
+        if not first:
             raise NoOwnerReachable(f"no node that owns the topic {format_key(topic)} could be reached")
-        return next((owner for owner in owners if owner not in self._peers.unreachable), owners[0])
+        return first
 
     async def _subscribe(
         self, owner: str, session: int, interests: Sequence[Interest], *, is_new: bool
