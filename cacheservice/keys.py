@@ -66,9 +66,10 @@ class NamespaceCounts:
 
 def to_text(name: bytes) -> str:
     """Returns the key for a name. An escaped byte takes four bytes in UTF-8; the length is not checked."""
-    if not name.isascii():
+    text = name.decode("latin-1")  # Compiled, only `str` has a fast `isascii`.
+    if not text.isascii():
         return name.decode("utf-8", "surrogateescape").translate(_ESCAPES)
-    return name.decode() + "\0" if _is_all_nul(name) else name.decode()
+    return text + "\0" if _is_all_nul(name) else text
 
 
 def to_bytes(text: str) -> bytes:

@@ -24,8 +24,8 @@ def added(key: str, value: bytes | None, initial: int, delta: int) -> int:
 
 
 def format_integer(number: int) -> bytes:
-    """Returns the number in decimal. With `%d` or `str`, mypyc 2.4.1 leaks integers from 2**62 on."""
-    return b"%i" % number
+    """Returns the number in decimal."""
+    return b"%d" % number
 
 
 def _number(key: str, value: bytes) -> int:

@@ -204,7 +204,7 @@ def bitfield(db: Database, args: list[bytes]) -> Reply:
     if all(field.action == b"get" for field in fields):
         bits = _Bits(db, args[1])
         return [field.wrapped(bits.number(field.offset, field.width)) for field in fields]
-    if args[0].lower() == b"bitfield_ro":
+    if args[0] == b"bitfield_ro":
         raise Error("ERR BITFIELD_RO only supports the GET subcommand")
     if any(field.action == b"incrby" for field in fields):
         db.check_counter(args[1])

@@ -10,6 +10,8 @@ from random import Random
 from time import perf_counter, thread_time
 from typing import Final
 
+from mypy_extensions import mypyc_attr
+
 from cacheservice.errors import (
     TRANSACTION_SIZE,
     CacheServiceError,
@@ -42,7 +44,7 @@ from cacheservice.node.shard.colocation import TOGETHER
 from cacheservice.node.transactions.keyspace import Keyspace
 from cacheservice.resp import slices
 from cacheservice.resp.protocol import ARGUMENT_OVERHEAD, Encoded, Error, Reply, TooLarge, encode
-from cacheservice.resp.table import Command, lookup, names_in
+from cacheservice.resp.table import FIRST, Command, lookup, names_in
 from cacheservice.ring import hash_tag
 from cacheservice.store.prefixes import Prefixes
 
@@ -147,6 +149,7 @@ def error_reply(error: CacheServiceError) -> Error:
     return Error(f"{'OOM' if isinstance(error, (NamespaceFull, EntryTooLarge)) else 'ERR'} {error.message}")
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class Database:
     """One database within a transaction. `Keyspace` describes the methods that take a key's name."""
 
@@ -168,9 +171,9 @@ class Database:
         self._began = 0.0
         self._checked_at = 0.0
         self._lookups = 0
-        self._name: bytes | None = None
+        self._name = b""
         self._key = ""
-        """The last result of `key`, for `_name`. A command asks for it several times."""
+        """The last result of `key`, if any, for `_name`. A command asks for it several times."""
         self._is_alone = is_alone
         self._depth = 0
         self._last: Command | None = None
@@ -192,6 +195,10 @@ class Database:
                 "commands, keys or elements, a pipeline without MULTI, or HSCAN, SSCAN and ZSCAN"
             )
 
+    def restart_time(self) -> None:
+        """Gives the next command the time that a transaction of its own would have."""
+        self._began, self._lookups = 0.0, 0
+
     def call(self, args: list[bytes], found: Command | None = None) -> Reply:
         """Runs a command. If it raises, undoes its writes and messages, and returns the error.
 
@@ -202,6 +209,7 @@ class Database:
         try:
             if found is None:
                 found = lookup(args)
+            args[0] = found.lower_name
             reply = found.run(self, args)
             return self._continue(args, reply) if self._done else reply
         except (Error, CacheServiceError) as error:
@@ -220,7 +228,11 @@ class Database:
         A script counts as the commands that it calls, and a sliced command with its last slice.
         """
         found = self._last
-        if found is None or found.name.startswith("eval"):
+        if found is None or found.is_script:
+            return
+        if found.has_one_key:
+            if self.keyspace.sampled(1):
+                self.keyspace.record(self._sought_key(args[1]), found.writes is FIRST)
             return
         names = writes = names_in(args, found.writes)
         if found.reads is not found.writes and (reads := names_in(args, found.reads)):
@@ -268,7 +280,7 @@ class Database:
 
     def key(self, name: bytes) -> str:
         self._count_lookup()
-        if name is not self._name:
+        if not (self._key and name == self._name):
             self._key = key_of(self.number, name)
             self._name = name
         return self._key
@@ -278,7 +290,12 @@ class Database:
         return self._sought_key(name)
 
     def _sought_key(self, name: bytes) -> str:
-        return self._key if name is self._name else sought_key(self.number, name)
+        if self._key and name == self._name:
+            return self._key
+        key = sought_key(self.number, name)
+        if not key.endswith(RESERVED):
+            self.remember_key(name, key)
+        return key
 
     def remember_key(self, name: bytes, key: str) -> None:
         """Spares the next command the conversion of a name for which `key` has returned this before."""

@@ -16,6 +16,7 @@ from cacheservice.resp.members import (
     SCANS,
     Scan,
     check_cursor,
+    every_other,
     random_rows,
     read_sample,
     sample_options,
@@ -58,10 +59,10 @@ def _open(db: Database, name: bytes) -> HashView:
 @command("hmset", -4, reads=FIRST, writes=FIRST)
 @command("hsetnx", 4, reads=FIRST, writes=FIRST)
 def hset(db: Database, args: list[bytes]) -> Reply:
-    name = args[0].lower()
+    name = args[0]
     if len(args) % 2:
         raise wrong_arity(name.decode())
-    names = storable_slice(db, args[1], args[2::2])
+    names = storable_slice(db, args[1], every_other(args, 2))
     fields = {field: (args[3 + 2 * at], NEVER) for at, field in enumerate(names)}
     edit, added = _open(db, args[1]).set(fields, if_absent=name == b"hsetnx")
     db.edit(args[1], edit)
@@ -115,7 +116,7 @@ def _flat(items: list[tuple[bytes, ExpiringValue]], with_values: bool) -> list[b
 @command("hkeys", 2, reads=FIRST)
 @command("hvals", 2, reads=FIRST)
 def hgetall(db: Database, args: list[bytes]) -> Reply:
-    stored, columns = db.collection(args[1]), _COLUMNS[args[0].lower()]
+    stored, columns = db.collection(args[1]), _COLUMNS[args[0]]
     found = stored.as_hash()
     if is_long(db, stored, found.rows):
         return copied_rows(db, stored, columns, 0, found.rows)
@@ -269,7 +270,7 @@ def hsetex(db: Database, args: list[bytes]) -> Reply:
 def hexpire(db: Database, args: list[bytes]) -> Reply:
     at = _fields_at(args, 3)
     conditions, fields = expiry_conditions(args[3:at]), _counted(args, at)
-    expires = _expiry(db, args[0], EXPIRY_UNITS[args[0][1:].lower()], args[2])
+    expires = _expiry(db, args[0], EXPIRY_UNITS[args[0][1:]], args[2])
     return _expire(db, args[1], fields, expires, conditions)
 
 
@@ -302,7 +303,7 @@ def _expire(db: Database, name: bytes, names: list[bytes], expires: int, conditi
 @command("hexpiretime", -5, reads=FIRST)
 @command("hpexpiretime", -5, reads=FIRST)
 def httl(db: Database, args: list[bytes]) -> Reply:
-    name, fields = args[0].lower(), sought_slice(db, args[1], _counted(args, 2, error=SYNTAX))
+    name, fields = args[0], sought_slice(db, args[1], _counted(args, 2, error=SYNTAX))
     since, unit = db.wall_ms if name.endswith(b"ttl") else 0, 1 if name.startswith(b"hp") else 1_000
     times = {
         field: _NO_EXPIRY if expires == NEVER else (expires - since + unit // 2) // unit

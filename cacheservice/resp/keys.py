@@ -45,6 +45,7 @@ _DUMP_HEADER: Final = re.compile(
 _OWN_FORMAT: Final = "The payload is not in Redis's format."
 _CAPPED: Final = "A time to live is cut to the namespace's maximum, or to ten years."
 _DRIFTS: Final = "May be off by milliseconds: nodes keep the remaining time, not the date."
+_NO_CONDITIONS: Final[set[bytes]] = set()
 EXPIRY_UNITS: Final = {b"expire": b"ex", b"pexpire": b"px", b"expireat": b"exat", b"pexpireat": b"pxat"}
 
 
@@ -68,7 +69,7 @@ def type_(db: Database, args: list[bytes]) -> Reply:
 @command("rename", 3, reads=FIRST, writes=ALL, differences=_IN_STEPS)
 @command("renamenx", 3, reads=FIRST, writes=ALL, differences=ONE_TAG)
 def rename(db: Database, args: list[bytes]) -> Reply:
-    entry, replaces = db.keyspace.dump(db.sought(args[1])), args[0].lower() == b"rename"
+    entry, replaces = db.keyspace.dump(db.sought(args[1])), args[0] == b"rename"
     if entry is None:
         raise Error(NO_SUCH_KEY)
     if not replaces and db.kind(args[2]):
@@ -171,8 +172,8 @@ def memory(db: Database, args: list[bytes]) -> Reply:
 @command("expireat", -3, writes=FIRST, differences=_CAPPED)
 @command("pexpireat", -3, writes=FIRST, differences=_CAPPED)
 def expire(db: Database, args: list[bytes]) -> Reply:
-    conditions = expiry_conditions(args[3:])
-    ttl_ms = time_to_live(db, args[0], EXPIRY_UNITS[args[0].lower()], integer(args[2]))
+    conditions = expiry_conditions(args[3:]) if len(args) > 3 else _NO_CONDITIONS
+    ttl_ms = time_to_live(db, args[0], EXPIRY_UNITS[args[0]], integer(args[2]))
     if ttl_ms <= 0 and not conditions:
         return int(db.delete(args[1]))  # Like DEL, it also removes a hash whose fields have all expired.
     if not db.kind(args[1]) or not may_expire(conditions, db.ttl_ms(args[1]), ttl_ms):
@@ -219,7 +220,7 @@ def time_to_live(db: Database, name: bytes, unit: bytes, time: int, minimum: int
 @command("expiretime", 2, reads=FIRST)
 @command("pexpiretime", 2, reads=FIRST, differences=_DRIFTS)
 def ttl(db: Database, args: list[bytes]) -> Reply:
-    name, time_ms = args[0].lower(), db.ttl_ms(args[1])
+    name, time_ms = args[0], db.ttl_ms(args[1])
     if not time_ms:
         return -1 if db.kind(args[1]) else -2
     if name.endswith(b"time"):

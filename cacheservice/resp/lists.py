@@ -48,7 +48,7 @@ def take(db: Database, name: bytes, left: bool, count: int) -> list[bytes]:
 @command("lpush", -3, writes=FIRST)
 @command("rpush", -3, writes=FIRST)
 def push(db: Database, args: list[bytes]) -> Reply:
-    return _push(db, args[1], args[0].lower().startswith(b"l"), args[2:])
+    return _push(db, args[1], args[0].startswith(b"l"), args[2:])
 
 
 @command("lpushx", -3, writes=FIRST)
@@ -61,18 +61,18 @@ def pushx(db: Database, args: list[bytes]) -> Reply:
 @command("rpop", -2, reads=FIRST, writes=FIRST)
 def pop(db: Database, args: list[bytes]) -> Reply:
     if len(args) > 3:
-        raise wrong_arity(args[0].lower().decode())
-    count = at_least(0, args[2], NOT_POSITIVE) if args[2:] else 1
+        raise wrong_arity(args[0].decode())
+    count = at_least(0, args[2], NOT_POSITIVE) if len(args) > 2 else 1
     if not db.kind(args[1]):
-        return NULL_ARRAY if args[2:] else None
-    stored, left = db.collection(args[1]), args[0].lower() == b"lpop"
+        return NULL_ARRAY if len(args) > 2 else None
+    stored, left = db.collection(args[1]), args[0] == b"lpop"
     if is_long(db, stored, count):
         found = stored.as_list()
         start, stop = (0, min(count, found.size)) if left else (max(0, found.size - count), found.size)
         db.edit(args[1], found.splice([(start, stop, 0)], []))
         return copied_rows(db, stored, ELEMENTS, start, stop, not left)
     elements = take(db, args[1], left, count)
-    return elements if args[2:] else elements[0]
+    return elements if len(args) > 2 else elements[0]
 
 
 @command("lmpop", -4, reads=counted_keys, writes=counted_keys, differences=ONE_TAG)

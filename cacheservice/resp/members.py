@@ -27,7 +27,12 @@ _SCAN_FLAGS: Final = {b"novalues": "HSCAN", b"noscores": "ZSCAN"}
 
 def sought(name: bytes) -> bytes:
     """Returns the stored form of a member or field to look up. One that is too long matches nothing."""
-    return escape(name[: 2 * MAX_MEMBER_BYTES])
+    return escape(name if len(name) <= MAX_MEMBER_BYTES else name[: 2 * MAX_MEMBER_BYTES])
+
+
+def every_other(args: list[bytes], first: int) -> list[bytes]:
+    """Returns `args[first::2]`. Compiled, a slice with a step is several times slower."""
+    return [args[at] for at in range(first, len(args), 2)]
 
 
 def sought_slice(db: Database, key: bytes, names: list[bytes]) -> list[bytes]:

@@ -13,6 +13,8 @@ from decimal import Decimal
 from io import BytesIO
 from typing import Final, TypeAlias
 
+from librt.strings import BytesWriter
+
 from cacheservice.limits import MAX_BATCH, MAX_COMBINED
 
 Reply: TypeAlias = object
@@ -33,6 +35,7 @@ SLICE_KEYS: Final = MAX_COMBINED
 _MAX_LENGTH_IN_REDIS: Final = 512 * 1024 * 1024
 _MAX_DIGITS: Final = 10
 _MAX_COUNT: Final = 2**31 - 1
+_MAX_WHOLE: Final = 2.0**62
 
 
 class Status:
@@ -111,14 +114,20 @@ def _line(text: str) -> bytes:
 
 OK: Final = Status("OK")
 NULL_ARRAY: Final = NullArray()
-_BULK_HEADERS: Final = [b"$%d\r\n" % size for size in range(1024)]
+_SHORT_BYTES: Final = 1024
+_BULK_HEADERS: Final = [b"$%d\r\n" % size for size in range(_SHORT_BYTES)]
+_PART_BYTES: Final = 16 * 1024
+"""Size up to which the short items of an aggregate are written to one buffer."""
+
+
+def _bulk_header(size: int) -> bytes:
+    return _BULK_HEADERS[size] if size < _SHORT_BYTES else b"$%d\r\n" % size
 
 
 def encode(reply: Reply, version: int) -> bytes:
     """Encodes a reply in RESP `version` 2 or 3."""
     if isinstance(reply, bytes):
-        size = len(reply)
-        return b"%b%b\r\n" % (_BULK_HEADERS[size] if size < 1024 else b"$%d\r\n" % size, reply)
+        return b"%b%b\r\n" % (_bulk_header(len(reply)), reply)
     if isinstance(reply, Status):
         return reply.encoded
     if isinstance(reply, Encoded):
@@ -128,7 +137,7 @@ def encode(reply: Reply, version: int) -> bytes:
     if isinstance(reply, bool) and version == 3:
         return b"#t\r\n" if reply else b"#f\r\n"
     if isinstance(reply, int):
-        return b":%i\r\n" % int(reply)  # Not %d; see `counters.format_integer`.
+        return b":%d\r\n" % reply
     if isinstance(reply, list):
         return _aggregate(b"*", len(reply), reply, version)
     if isinstance(reply, Error):
@@ -170,22 +179,36 @@ def _encode_resp3(reply: Reply) -> bytes:
 
 
 def _aggregate(marker: bytes, count: int, items: Sequence[Reply], version: int) -> bytes:
-    parts = [marker + b"%d\r\n" % count]
+    parts: list[bytes] = []
+    out = BytesWriter()
+    out.write(b"%b%d\r\n" % (marker, count))
     for item in items:
-        if isinstance(item, bytes) and len(item) >= 1024:  # Saves a copy of each large value.
-            parts += [b"$%d\r\n" % len(item), item, b"\r\n"]
-        else:
-            parts.append(encode(item, version))
+        if isinstance(item, float) and version == 2:
+            item = format_double(item)
+        is_bulk = isinstance(item, bytes)
+        data = item if isinstance(item, bytes) else encode(item, version)
+        if is_bulk:
+            out.write(_bulk_header(len(data)))
+        if len(data) < _SHORT_BYTES and len(out) < _PART_BYTES:
+            out.write(data)
+        else:  # Saves copies of each large value.
+            parts.append(out.getvalue())
+            parts.append(data)
+            out.truncate(0)
+        if is_bulk:
+            out.write(b"\r\n")
+    parts.append(out.getvalue())
     return b"".join(parts)
 
 
 def format_double(number: float) -> bytes:
     """Formats a score as Redis does: the shortest digits that round-trip, with an exponent if far from 1."""
-    if not math.isfinite(number):
-        return repr(number).encode()
-    if number.is_integer() and abs(number) <= 2.0**62:
-        return b"%i" % int(number)
-    decimal = Decimal(repr(number)).normalize()
+    if abs(number) <= _MAX_WHOLE and float(whole := math.floor(number)) == number:
+        return b"%d" % whole
+    text = repr(number)
+    if math.isinf(number) or math.isnan(number) or ("e" not in text and len(text) - text.find(".") <= 7):
+        return text.encode()
+    decimal = Decimal(text).normalize()
     last_digit = int(decimal.as_tuple().exponent)
     is_plain = -7 < last_digit < 8 or (last_digit < 0 and abs(decimal.adjusted()) < 4)
     return format(decimal, "f" if is_plain else "e").encode()

@@ -34,6 +34,7 @@ from cacheservice.resp.table import (
     check_arity,
     command,
     integer,
+    lower_name,
     names_in,
     shown,
     wrong_arity,
@@ -72,7 +73,7 @@ def declared_keys(args: list[bytes]) -> list[bytes]:
 @command("eval_ro", -3, reads=declared_keys, differences=DIFFERENCES)
 def eval_(db: Database, args: list[bytes]) -> Reply:
     keys = declared_keys(args)
-    calls = _Calls(db, may_write=b"no-writes" not in flags_of(args[1]) and args[0].lower() == b"eval")
+    calls = _Calls(db, may_write=b"no-writes" not in flags_of(args[1]) and args[0] == b"eval")
     outcome, used_before = "ok", INTERPRETER.used_seconds
     try:
         return Encoded(
@@ -168,7 +169,7 @@ class _Calls:
     def _execute(self, args: list[bytes]) -> Reply:
         if not args:
             raise Error("ERR Please specify at least one argument for this call")
-        lowered = args[0].lower()
+        lowered = lower_name(args[0])
         if lowered == b"keys":
             return self._keys(args)
         if lowered == b"scan":

@@ -69,7 +69,7 @@ def scard(db: Database, args: list[bytes]) -> Reply:
 def sismember(db: Database, args: list[bytes]) -> Reply:
     members = sought_slice(db, args[1], args[2:])
     found = [1 if is_member else 0 for is_member in _open(db, args[1]).contains(members)]
-    return found[0] if args[0].lower() == b"sismember" else found
+    return found[0] if args[0] == b"sismember" else found
 
 
 @command("smembers", 2, reads=FIRST)

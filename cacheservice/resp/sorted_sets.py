@@ -6,6 +6,8 @@ import re
 from math import isinf, isnan
 from typing import Final
 
+from mypy_extensions import mypyc_attr
+
 from cacheservice.keys import unescape
 from cacheservice.limits import MAX_EDITED_ELEMENTS
 from cacheservice.node.collections.sorted_sets import Scored, ScoreRange, SortedSetView
@@ -22,6 +24,7 @@ from cacheservice.resp.members import (
     cardinality_limit,
     check_cursor,
     counted_keys,
+    every_other,
     has_flag,
     multi_pop_options,
     random_rows,
@@ -34,7 +37,7 @@ from cacheservice.resp.members import (
 )
 from cacheservice.resp.protocol import NULL_ARRAY, Error, Pairs, Reply, format_double
 from cacheservice.resp.rows import MEMBERS_AND_SCORES, RANKED_MEMBERS, check_rows, copied_rows, is_long
-from cacheservice.resp.table import FIRST, SYNTAX, command, integer, wrong_arity
+from cacheservice.resp.table import FIRST, SYNTAX, command, integer, short_number, wrong_arity
 
 _SCORE: Final = re.compile(rb"[-+]?(?:(\d++\.?\d*+|\.\d++)(?:e[-+]?\d++)?|inf|infinity)", re.IGNORECASE)
 _ADD_FLAGS: Final = frozenset([b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"])
@@ -52,6 +55,8 @@ def _open(db: Database, name: bytes) -> SortedSetView:
 
 def parse_score(arg: bytes, error: str = "ERR value is not a valid float") -> float:
     """Parses a double. Refuses NaN, and digits that overflow or underflow."""
+    if (number := short_number(arg)) >= 0:
+        return float(number)
     parts = _SCORE.fullmatch(arg)
     if parts is None:
         raise Error(error)
@@ -80,9 +85,8 @@ def zadd(db: Database, args: list[bytes]) -> Reply:
     _check_add(flags, pairs)
     if b"incr" in flags:
         db.check_counter(args[1])
-    scores = [parse_score(score) for score in pairs[::2]]
-    found, members = _open(db, args[1]), storable_slice(db, args[1], pairs[1::2])
-    del scores[len(members) :]
+    scores = [parse_score(score) for score in every_other(pairs, 0)]
+    found, members = _open(db, args[1]), storable_slice(db, args[1], every_other(pairs, 1))
     if not flags:  # Nothing depends on the old scores, which would take a lookup each.
         edit, added, _ = found.add({member: scores[at] for at, member in enumerate(members)})
         db.edit(args[1], edit)
@@ -98,8 +102,8 @@ def _apply_add_flags(
     """Returns the scores that ZADD writes, and the number of members that it adds, or with CH changes."""
     written: dict[bytes, float] = {}
     count = 0
-    for member, given, stored in zip(members, scores, old_scores, strict=True):
-        old = written.get(member, stored)
+    for at, member in enumerate(members):
+        given, old = scores[at], written.get(member, old_scores[at])
         if (b"xx" if old is None else b"nx") in flags:
             continue
         score = given + (old or 0.0) if b"incr" in flags else given
@@ -115,7 +119,7 @@ def _apply_add_flags(
 
 def _add_flags(args: list[bytes]) -> tuple[set[bytes], list[bytes]]:
     """Splits the arguments of ZADD or ZINCRBY into the flags, and scores and members in turns."""
-    flags: set[bytes] = {b"incr"} if args[0].lower() == b"zincrby" else set()
+    flags: set[bytes] = {b"incr"} if args[0] == b"zincrby" else set()
     at = 2
     while at < len(args) and args[at].lower() in _ADD_FLAGS:
         flags.add(args[at].lower())
@@ -128,7 +132,7 @@ def _check_add(flags: set[bytes], pairs: list[bytes]) -> None:
         raise Error(SYNTAX)
     if b"nx" in flags and b"xx" in flags:
         raise Error("ERR XX and NX options at the same time are not compatible")
-    if len(flags & {b"nx", b"gt", b"lt"}) > 1:
+    if len(flags) > 1 and len(flags & {b"nx", b"gt", b"lt"}) > 1:
         raise Error("ERR GT, LT, and/or NX options at the same time are not compatible")
     if b"incr" in flags and len(pairs) > 2:
         raise Error("ERR INCR option supports a single increment-element pair")
@@ -150,19 +154,19 @@ def zcard(db: Database, args: list[bytes]) -> Reply:
 @command("zmscore", -3, reads=FIRST)
 def zscore(db: Database, args: list[bytes]) -> Reply:
     scores = _open(db, args[1]).scores_of(sought_slice(db, args[1], args[2:]))
-    return scores[0] if args[0].lower() == b"zscore" else scores
+    return scores[0] if args[0] == b"zscore" else scores
 
 
 @command("zrank", -3, reads=FIRST)
 @command("zrevrank", -3, reads=FIRST)
 def zrank(db: Database, args: list[bytes]) -> Reply:
     if len(args) > 4:
-        raise wrong_arity(args[0].lower().decode())
+        raise wrong_arity(args[0].decode())
     with_score, found = has_flag(args[3:], b"withscore"), _open(db, args[1])
     [row] = found.ranks_of([sought(args[2])])
     if row is None:
         return NULL_ARRAY if with_score else None
-    rank = row if args[0].lower() == b"zrank" else found.size - 1 - row
+    rank = row if args[0] == b"zrank" else found.size - 1 - row
     reply: list[Reply] = [rank, found.score_at(row)]
     return reply if with_score else rank
 
@@ -206,7 +210,7 @@ def zpop(db: Database, args: list[bytes]) -> Reply:
     if len(args) > 3:
         raise Error(SYNTAX)
     count = at_least(0, args[2], NOT_POSITIVE) if args[2:] else 1
-    stored, lowest = db.collection(args[1]), args[0].lower() == b"zpopmin"
+    stored, lowest = db.collection(args[1]), args[0] == b"zpopmin"
     if count > 1:
         size = stored.as_sorted_set().size
         count = min(count, size)
@@ -262,7 +266,7 @@ def _member_bound(arg: bytes, after: bytes) -> bytes:
 @command("zcount", 4, reads=FIRST)
 @command("zlexcount", 4, reads=FIRST)
 def zcount(db: Database, args: list[bytes]) -> Reply:
-    by = _BY_SCORE if args[0].lower() == b"zcount" else _BY_LEX
+    by = _BY_SCORE if args[0] == b"zcount" else _BY_LEX
     _, start, stop = _select(db, args[1], by, args[2], args[3])
     return stop - start
 
@@ -271,13 +275,14 @@ def zcount(db: Database, args: list[bytes]) -> Reply:
 @command("zremrangebyscore", 4, reads=FIRST, writes=FIRST)
 @command("zremrangebylex", 4, reads=FIRST, writes=FIRST)
 def zremrange(db: Database, args: list[bytes]) -> Reply:
-    found, start, stop = _select(db, args[1], args[0].lower().removeprefix(b"zremrange"), args[2], args[3])
+    found, start, stop = _select(db, args[1], args[0].removeprefix(b"zremrange"), args[2], args[3])
     if found.size - (stop - start) >= min(stop - start, MAX_EDITED_ELEMENTS):  # Else the rest is listed anew.
         stop = start + db.first_slice(args[1], stop - start)
     db.edit(args[1], found.remove_ranks(start, stop)[0])
     return stop - start
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class _RangeQuery:
     """The options of ZRANGE, ZRANGESTORE, or an older command whose name implies some of them."""
 
@@ -327,7 +332,7 @@ class _RangeQuery:
 @command("zrangebylex", -4, reads=FIRST)
 @command("zrevrangebylex", -4, reads=FIRST)
 def zrange(db: Database, args: list[bytes]) -> Reply:
-    query = _RangeQuery(args[0].lower(), args[4:])
+    query = _RangeQuery(args[0], args[4:])
     found, start, stop = query.select(db, args[1], args[2], args[3])
     if stop - start > slices.SLICE_ELEMENTS and is_long(db, stored := db.collection(args[1]), stop - start):
         if query.reverse:
@@ -339,7 +344,7 @@ def zrange(db: Database, args: list[bytes]) -> Reply:
 
 @command("zrangestore", -5, reads=slice(2, 3), writes=FIRST, differences=ONE_TAG)
 def zrangestore(db: Database, args: list[bytes]) -> Reply:
-    query = _RangeQuery(args[0].lower(), args[5:])
+    query = _RangeQuery(args[0], args[5:])
     found, start, stop = query.select(db, args[2], args[3], args[4])
     db.check_time()
     members, scores = found.by_rank(start, stop, descending=query.reverse)
@@ -413,7 +418,7 @@ def _aggregated(
 @command("zinter", -3, reads=counted_keys, differences=COMBINES)
 @command("zdiff", -3, reads=counted_keys, differences=COMBINES)
 def combine(db: Database, args: list[bytes]) -> Reply:
-    scores, with_scores = _combined(db, args[0].lower(), args)
+    scores, with_scores = _combined(db, args[0], args)
     rows = sorted([(score, member) for member, score in scores.items()])
     db.check_time()
     return _reply(([member for _, member in rows], [row[0] for row in rows]), with_scores)
@@ -427,11 +432,11 @@ def _stored_inputs(args: list[bytes]) -> list[bytes]:
 @command("zinterstore", -4, reads=_stored_inputs, writes=FIRST, differences=COMBINES)
 @command("zdiffstore", -4, reads=_stored_inputs, writes=FIRST, differences=COMBINES)
 def combine_and_store(db: Database, args: list[bytes]) -> Reply:
-    return store(db, args[1], _combined(db, args[0].lower(), args[1:])[0], True)
+    return store(db, args[1], _combined(db, args[0], args[1:])[0], True)
 
 
 @command("zintercard", -3, reads=counted_keys, differences=COMBINES)
 def zintercard(db: Database, args: list[bytes]) -> Reply:
-    inputs = _inputs(db, args[0].lower(), args)
+    inputs = _inputs(db, args[0], args)
     limit = cardinality_limit(args[2 + len(inputs) :])
     return min(limit, len(intersection(db, inputs, limit)[0]))

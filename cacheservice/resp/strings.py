@@ -116,7 +116,7 @@ def parse_options(args: list[bytes], groups: dict[bytes, str]) -> dict[str, tupl
 @command("setex", 4, writes=FIRST)
 @command("psetex", 4, writes=FIRST)
 def setex(db: Database, args: list[bytes]) -> Reply:
-    unit = b"ex" if args[0].lower() == b"setex" else b"px"
+    unit = b"ex" if args[0] == b"setex" else b"px"
     db.set(args[1], args[3], time_to_live(db, args[0], unit, integer(args[2]), 1))
     return OK
 
@@ -124,7 +124,7 @@ def setex(db: Database, args: list[bytes]) -> Reply:
 @command("mset", -3, writes=slice(1, None, 2), differences=NOT_ATOMIC)
 def mset(db: Database, args: list[bytes]) -> Reply:
     if len(args) % 2 == 0:
-        raise wrong_arity(args[0].lower().decode())
+        raise wrong_arity(args[0].decode())
     for at in range(1, len(args), 2):
         db.set(args[at], args[at + 1])
     return OK
@@ -248,8 +248,8 @@ def setrange(db: Database, args: list[bytes]) -> Reply:
 @command("incrby", 3, reads=FIRST, writes=FIRST)
 @command("decrby", 3, reads=FIRST, writes=FIRST)
 def incr(db: Database, args: list[bytes]) -> Reply:
-    delta = integer(args[2]) if args[2:] else 1
-    if args[0].lower().startswith(b"decr"):
+    delta = integer(args[2]) if len(args) > 2 else 1
+    if args[0].startswith(b"decr"):
         delta = -delta
         if delta > MAX_INTEGER:
             raise Error("ERR decrement would overflow")

@@ -38,6 +38,11 @@ class Command:
         run: Callable[[Any, list[bytes]], Reply],
     ) -> None:
         self.name = name
+        self.lower_name = name.encode()
+        self.is_script = name.startswith("eval")
+        selectors = [each for each in (reads, writes) if each is not NONE]
+        self.has_one_key = len(selectors) > 0 and all(each is FIRST for each in selectors)
+        """Whether its only key is its first argument."""
         self.arity = arity
         self.reads = reads
         self.writes = writes
@@ -47,12 +52,16 @@ class Command:
 
 COMMANDS: Final[dict[bytes, Command]] = {}
 """The commands by their names in lower case. It is complete once `resp.transaction` is imported."""
+_BY_USUAL_SPELLING: Final[dict[bytes, Command]] = {}
+"""The same, and in upper case too. Converting a name costs more than finding it here."""
 
 
 def command(
     name: str, arity: int, *, reads: Keys = NONE, writes: Keys = NONE, differences: str = ""
 ) -> Callable[[Run], Run]:
     """Registers a function of a `Database` and the arguments. If it raises, its writes are undone.
+
+    Its first argument is the name in lower case, however the client has spelled it.
 
     `arity` counts the name too; -N means at least N. `reads` and `writes` are the keys that need these
     rights. The right to write suffices to learn whether a key exists, and its type and size, so a
@@ -61,15 +70,23 @@ def command(
     """
 
     def register(run: Run) -> Run:
-        COMMANDS[name.encode()] = Command(name, arity, reads, writes, differences, run)
+        found = Command(name, arity, reads, writes, differences, run)
+        COMMANDS[found.lower_name] = found
+        _BY_USUAL_SPELLING[found.lower_name] = _BY_USUAL_SPELLING[found.lower_name.upper()] = found
         return run
 
     return register
 
 
+def lower_name(name: bytes) -> bytes:
+    """Returns the name of any command in lower case."""
+    found = _BY_USUAL_SPELLING.get(name)
+    return name.lower() if found is None else found.lower_name
+
+
 def lookup(args: list[bytes]) -> Command:
     """Returns the command to run. Raises Error for an unknown name or a wrong number of arguments."""
-    found = COMMANDS.get(args[0].lower())
+    found = _BY_USUAL_SPELLING.get(args[0]) or COMMANDS.get(args[0].lower())
     if found is None:
         rest = ""
         for arg in args[1:_SHOWN_BYTES]:
@@ -97,6 +114,10 @@ def names_in(args: list[bytes], keys: Keys) -> list[bytes]:
     if keys is FIRST and len(args) > 1:
         return [args[1]]
     return args[keys] if isinstance(keys, slice) else keys(args)
+
+
+def has_names(args: list[bytes], keys: Keys) -> bool:
+    return keys is FIRST or (keys is not NONE and len(names_in(args, keys)) > 0)
 
 
 def wrong_arity(name: str) -> Error:

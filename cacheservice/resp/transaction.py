@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import secrets
 from itertools import count
-from time import thread_time
+from time import perf_counter, thread_time
 from typing import Final
+
+from mypy_extensions import mypyc_attr
 
 from cacheservice.keys import RESERVED
 from cacheservice.limits import MAX_BATCH
@@ -17,7 +19,7 @@ from cacheservice.resp import bitmaps, blocking, hashes, keys, lists, scripting,
 from cacheservice.resp.database import Database, cross_slot, key_of, prefix_of, sought_key
 from cacheservice.resp.protocol import Error, TooLarge, encode
 from cacheservice.resp.slices import UNFINISHED
-from cacheservice.resp.table import lookup, names_in
+from cacheservice.resp.table import FIRST, NONE, Command, has_names, lookup, names_in
 
 COMMAND_MODULES: Final = [strings, bitmaps, keys, hashes, lists, sets, sorted_sets, blocking, scripting]
 """Importing these modules fills the table of commands."""
@@ -39,6 +41,8 @@ PIPELINE_SECONDS = 0.005
 PIPELINE_REPLY_BYTES: Final = 16 * 1024
 """The same for the size of its replies, which the key's holders keep for a retry."""
 
+_NO_KEYS: Final[dict[str, None]] = {}
+_NOT_WATCHED: Final[dict[str, int]] = {}
 _REQUEST_IDS: Final = count(1 + secrets.randbits(61))
 
 
@@ -46,6 +50,7 @@ class CrossSlot(Error):
     """The keys of a transaction are neither colocated nor of one hash tag, so their primaries may differ."""
 
 
+@mypyc_attr(acyclic=True)
 class Request:
     """The commands of a transaction, and all else that another node needs to rebuild it."""
 
@@ -62,6 +67,8 @@ class Request:
         self.database = database
         self.watched = watched
         self.is_pipeline = is_pipeline
+        self.only_key = ""
+        """The key of a lone command with `Command.has_one_key`."""
         self._size = 0
 
     def size(self) -> int:
@@ -83,10 +90,13 @@ class Request:
         if len(self.commands) > 1 or self.watched:
             return self._run_multi(keyspace)
         database = Database(keyspace, self.database, self.version, is_alone=True)
-        reply = encode(database.call(self.commands[0]), self.version)
-        database.count(self.commands[0])
+        args = self.commands[0]
+        if self.only_key:
+            database.remember_key(args[1], self.only_key)
+        reply = encode(database.call(args), self.version)
+        database.count(args)
         keyspace.check_size(len(reply))
-        return [reply, *database.follow_ups()]
+        return [reply] if self.only_key else [reply, *database.follow_ups()]
 
     def _run_pipeline(self, keyspace: Keyspace) -> list[bytes]:
         """Runs the first commands, each with the outcome that it would have in a transaction of its own.
@@ -96,21 +106,23 @@ class Request:
         """
         replies: list[bytes] = []
         size, until = 0, thread_time() + PIPELINE_SECONDS
+        earliest = perf_counter() + PIPELINE_SECONDS  # Reading the CPU time is a system call.
+        database = Database(keyspace, self.database, self.version, is_alone=True)
         for args in self.commands:
             found = lookup(args)
-            if not keyspace.begin_command(len(names_in(args, found.reads)) > 0):
+            if not keyspace.begin_command(has_names(args, found.reads)):
                 break
-            database = Database(keyspace, self.database, self.version, is_alone=True)
-            reply = database.call(args)
+            database.restart_time()
+            reply = database.call(args, found)
             encoded = encode(reply, self.version)
             size += len(encoded)
             is_long = size > PIPELINE_REPLY_BYTES or encoded.startswith(UNFINISHED)
-            must_be_first = isinstance(reply, Error) or (is_long and not names_in(args, found.writes))
+            must_be_first = isinstance(reply, Error) or (is_long and not has_names(args, found.writes))
             if must_be_first and replies:
                 break
             database.count(args)
             replies.append(encoded)
-            if must_be_first or is_long or thread_time() > until:
+            if must_be_first or is_long or (perf_counter() > earliest and thread_time() > until):
                 break
         return replies
 
@@ -149,7 +161,9 @@ def build(
 
     The commands of a pipeline have one key. Only those with a reply have run, which is at least the first.
     """
-    request = Request(commands, version, database, watched or {}, is_pipeline)
+    if len(commands) == 1 and not (watched or is_pipeline) and (found := lookup(commands[0])).has_one_key:
+        return build_on_key(only_key(found, commands[0], database), commands[0], version, database)
+    request = Request(commands, version, database, watched or _NOT_WATCHED, is_pipeline)
     reads: dict[str, None] = dict.fromkeys(watched) if watched else {}
     writes: dict[str, None] = {}
     if len(commands) > 1 and sum([len(args) for args in commands]) > MAX_TOTAL_ARGUMENTS:
@@ -158,14 +172,14 @@ def build(
     is_multi = len(commands) > 1 and not is_pipeline
     for args in commands:
         found = lookup(args)
-        if found.name.startswith("eval"):
+        if found.is_script:
             has_script, has_eval = True, has_eval or found.name == "eval"
         # A MULTI can pop with any read and write, as with LRANGE and LTRIM.
-        may_pop = may_pop or found.name in POPS or (is_multi and not names_in(args, found.writes))
-        if is_pipeline and reads and writes:
-            continue
-        _declare(reads, database, names_in(args, found.reads), False)
-        _declare(writes, database, names_in(args, found.writes), found.name not in DELETIONS)
+        may_pop = may_pop or found.name in POPS or (is_multi and not has_names(args, found.writes))
+        if found.reads is not NONE and not (is_pipeline and reads):
+            _declare(reads, database, names_in(args, found.reads), False)
+        if found.writes is not NONE and not (is_pipeline and writes):
+            _declare(writes, database, names_in(args, found.writes), found.name not in DELETIONS)
     undeclared_keys = _undeclared_keys(reads, writes, database, has_eval) if has_script else None
     operation = Transaction(reads, writes, request.run, request, undeclared_keys)
     if len(operation.keys) > 1:
@@ -173,6 +187,26 @@ def build(
     check_command_count(commands)
     if writes:
         operation.request_id, operation.may_pop = next_request_id(), may_pop
+    return operation
+
+
+def only_key(found: Command, args: list[bytes], database: int) -> str:
+    """Returns the key of a command with `Command.has_one_key`. Raises the errors of `build`."""
+    return key_of(database, args[1]) if found.writes is FIRST else sought_key(database, args[1])
+
+
+def build_on_key(key: str, args: list[bytes], version: int, database: int) -> Transaction:
+    """Does what `build` does for a lone command with this `only_key`."""
+    found, request, declared = (
+        lookup(args),
+        Request([args], version, database, _NOT_WATCHED, False),
+        {key: None},
+    )
+    request.only_key = key
+    reads = declared if found.reads is FIRST else _NO_KEYS
+    operation = Transaction(reads, declared if found.writes is FIRST else _NO_KEYS, request.run, request)
+    if operation.writes:
+        operation.request_id, operation.may_pop = next_request_id(), found.name in POPS
     return operation
 
 

@@ -18,6 +18,7 @@ from struct import Struct
 from typing import Final, NewType, TypeGuard
 
 from librt.strings import BytesWriter, read_i64_be, write_i64_be
+from mypy_extensions import mypyc_attr
 
 from cacheservice.store.record import Record
 from cacheservice.store.table import SMALL_BYTES
@@ -50,6 +51,8 @@ _CREATED_START: Final = 16
 _STALE_IF_ERROR_START: Final = _HEADER_SIZE + 8
 _LOAD_MS_START: Final = _HEADER_SIZE + 16
 _NEVER: Final = 2**64 - 1
+_WRITTEN_BYTES: Final = 192
+"""Size up to which a value fits into the buffer that a `BytesWriter` begins with."""
 _SLICED_BYTES: Final = 8 * 1024
 """Size below which a second copy costs less than a memoryview."""
 
@@ -72,6 +75,7 @@ MAX_DURATION_MS: Final = 2**48
 """Longest age, time to live or other duration of an entry from another node."""
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class Entry(Record):
     """A value with its metadata. Times are readings of Clock.now_ms, durations are in milliseconds."""
 
@@ -186,12 +190,19 @@ def pack(entry: Entry) -> Packed:
     header.append(len(tag_bytes) >> 8)
     header.append(len(tag_bytes) & 0xFF)
     header.write(tag_bytes)
-    return Packed(header.getvalue() + entry.value)
+    return _with_value(header, entry.value)
 
 
 def pack_plain(value: bytes, version: int, created: int, expires: int) -> Packed:
     """Packs an entry without optional fields; the arguments are those of Entry."""
-    return Packed(_header(expires, version, created, 0).getvalue() + value)
+    return _with_value(_header(expires, version, created, 0), value)
+
+
+def _with_value(header: BytesWriter, value: bytes) -> Packed:
+    if len(value) > _WRITTEN_BYTES:
+        return Packed(header.getvalue() + value)
+    header.write(value)
+    return Packed(header.getvalue())
 
 
 def _header(dies: int, version: int, created: int, flags: int) -> BytesWriter:
@@ -205,23 +216,31 @@ def _header(dies: int, version: int, created: int, flags: int) -> BytesWriter:
 
 
 def unpack(packed: Packed) -> Entry:
-    dead_at, version, created, flags = _unpack_header(packed)
-    expires = 0 if dead_at == _NEVER else dead_at
+    entry = head_of(packed)
+    entry.value = packed[value_start(packed) :]
+    return entry
+
+
+def head_of(packed: bytes) -> Entry:
+    """Unpacks an entry without its value."""
+    flags, version, created, expires = (
+        packed[FLAGS],
+        version_of(packed),
+        created_at(packed),
+        expires_at(packed),
+    )
     if not flags:
-        return Entry(packed[_HEADER_SIZE:], version, created, expires)
-    stale_ms, stale_if_error_ms, load_ms, tag_bytes = _OPTIONS.unpack_from(packed, _HEADER_SIZE)
-    if expires:
-        expires -= max(stale_ms, stale_if_error_ms)
+        return Entry(b"", version, created, expires)
     lock = is_lock(packed)
     return Entry(
-        packed[_OPTIONS_END + tag_bytes :],
+        b"",
         version,
         created,
         expires,
-        stale_ms,
-        load_ms,
+        _uint64_at(packed, _HEADER_SIZE),
+        load_ms_of(packed),
         tags_of(packed),
-        stale_if_error_ms,
+        _uint64_at(packed, _STALE_IF_ERROR_START),
         flags & _IS_ABSENT > 0,
         flags & _IS_COLLECTION > 0,
         flags & _IS_PROVISIONAL > 0,

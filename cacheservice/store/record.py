@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from mypy_extensions import mypyc_attr
 
+
+@mypyc_attr(acyclic=True)
 class Record:
     """Gives a plain class the equality and repr of a dataclass; subclasses set their fields in `__init__`.
 
     mypyc compiles a handwritten `__init__`, but not the one that a dataclass generates.
+    A subclass that is never part of a cycle can be `acyclic` too, so that the garbage collector ignores it.
     """
 
     def __eq__(self, other: object) -> bool:

@@ -50,7 +50,7 @@ from cacheservice.frontends.resp.requests import SET, WRITE, Request, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.slices import any_unfinished
-from cacheservice.resp.table import COMMANDS
+from cacheservice.resp.table import COMMANDS, lower_name
 from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.server import ConnectionBudget, internal_error, no_room
 from cacheservice.server.config import Settings
@@ -462,7 +462,7 @@ class Connection(Client):
             if not left:
                 return False
             left -= 1
-            name = args[0].lower()
+            name = lower_name(args[0])
             if name in LOCAL_NAMES or (self.tracking is not None and self.tracking.must_run_alone(args)):
                 break
             size = self._parser.command_bytes + (0 if window is None else window.request_bytes)
@@ -556,7 +556,7 @@ class Connection(Client):
         return b"-LOADING" + withheld.removeprefix(b"-ERR")
 
     def _run_alone(self, args: list[bytes]) -> None:
-        name = args[0].lower()
+        name = lower_name(args[0])
         self._consume_next(name if name in LOCAL_NAMES or name in COMMANDS else b"unknown")
         if self._parser.is_slice:
             tally = self.tally = self.tally or Tally()

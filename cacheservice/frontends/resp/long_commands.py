@@ -60,10 +60,7 @@ async def _run_and_finish(connection: Receiver, args: list[bytes]) -> Reply:
 
 def finish_window(connection: Receiver, requests: list[Request], replies: list[bytes]) -> Reply:
     """Returns a coroutine that sends the replies of the first requests."""
-    commands: list[list[bytes]] = [
-        each.transaction.request.commands[0] if each.transaction else [] for each in requests
-    ]
-    return _Sender(connection, replies, commands).send()
+    return _Sender(connection, replies, [each.args for each in requests]).send()
 
 
 def finish_array(connection: Receiver, replies: list[Reply]) -> Reply:

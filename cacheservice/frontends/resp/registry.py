@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from cacheservice.resp.protocol import Error
-from cacheservice.resp.table import check_length, shown, wrong_arity
+from cacheservice.resp.table import check_length, lower_name, shown, wrong_arity
 
 MAX_LOCAL_ARGUMENTS: Final = 20_000
 
@@ -27,6 +27,7 @@ LOCAL_COMMANDS: Final[dict[bytes, LocalCommand]] = {}
 """By lower-case name, such as b"ping" or b"client|id"."""
 LOCAL_NAMES: Final[set[bytes]] = set()
 """The first words of LOCAL_COMMANDS."""
+_WITH_SUBCOMMANDS: Final[set[bytes]] = set()
 
 
 def command(name: str, arity: int, differences: str = "") -> Callable[[Handler], Handler]:
@@ -39,17 +40,20 @@ def command(name: str, arity: int, differences: str = "") -> Callable[[Handler],
 
 def _register(name: str, arity: int, differences: str, run: Handler) -> Handler:
     LOCAL_COMMANDS[name.encode()] = LocalCommand(name, arity, differences, run)
-    LOCAL_NAMES.add(name.partition("|")[0].encode())
+    first, _, subcommand = name.encode().partition(b"|")
+    LOCAL_NAMES.add(first)
+    if subcommand:
+        _WITH_SUBCOMMANDS.add(first)
     return run
 
 
 def find_local(args: list[bytes]) -> LocalCommand | None:
     """Returns the registered command, if any. Raises Error for a wrong subcommand or number of arguments."""
-    name = args[0].lower()
+    name = lower_name(args[0])
     if name not in LOCAL_NAMES:
         return None
     found = LOCAL_COMMANDS.get(name)
-    if len(args) > 1:
+    if len(args) > 1 and name in _WITH_SUBCOMMANDS:
         found = LOCAL_COMMANDS.get(name + b"|" + args[1][:128].lower(), found)
         if found is None:
             raise Error(f"ERR unknown subcommand '{shown(args[1])}'. Try {name.decode().upper()} HELP.")

@@ -6,6 +6,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias, TypeVar
 
+from mypy_extensions import mypyc_attr
+
 from cacheservice.node.collections.large import Large
 from cacheservice.node.collections.tree import Splice, encode_row, replacement
 
@@ -23,6 +25,7 @@ _VIEWED_BYTES: Final = 4096
 """Size of a span from which a memoryview of it is cheaper than a copy."""
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class Edit:
     """A new value, as a list of literal bytes and ranges of the old value. No parts means deletion."""
 

@@ -14,9 +14,17 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
+from librt.strings import BytesWriter
+
 from cacheservice.errors import CollectionTooLarge, WrongKind
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE
-from cacheservice.node.collections.numbers import IS_LITTLE_ENDIAN, uint16_at, uint32_at
+from cacheservice.node.collections.numbers import (
+    IS_LITTLE_ENDIAN,
+    uint16_at,
+    uint32_at,
+    write_uint16,
+    write_uint32,
+)
 
 SORTED_SET: Final = 0xF5
 HASH: Final = 0xF6
@@ -37,6 +45,21 @@ _NO_COLUMNS: Final = bytes(16)
 """The columns of an empty collection of any kind: at most two empty sequences of packed strings."""
 
 _NAMES: Final[dict[int, str]] = {SORTED_SET: "sorted_set", HASH: "hash", LIST: "list", SET: "set"}
+
+
+def header_writer(kind: int, form: int, flags: int, count: int) -> BytesWriter:
+    """Begins a collection with its HEADER. Compiled, this is much faster than its `pack`."""
+    out = BytesWriter()
+    out.append(kind)
+    out.append(form)
+    write_uint16(out, flags)
+    write_uint32(out, count)
+    return out
+
+
+def packed_header(kind: int, flags: int, count: int) -> bytes:
+    """Returns the header of a small collection."""
+    return header_writer(kind, ENCODING_VERSION, flags, count).getvalue()
 
 
 def count_in(packed: bytes, start: int) -> int:

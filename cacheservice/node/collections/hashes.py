@@ -17,8 +17,15 @@ from collections.abc import Collection, Mapping
 from itertools import repeat
 from typing import Final, TypeAlias
 
+from mypy_extensions import mypyc_attr
+
 from cacheservice.node.collections.edit import Cut, Edit, Part, edit_to, growth, merged, spliced
-from cacheservice.node.collections.encoding import ENCODING_VERSION, HASH, HEADER, check_kind, parse_header
+from cacheservice.node.collections.encoding import (
+    HASH,
+    check_kind,
+    packed_header,
+    parse_header,
+)
 from cacheservice.node.collections.large import Large, check_edited, read_rows, too_much_to_read
 from cacheservice.node.collections.strings import PackedStrings
 from cacheservice.node.collections.tree import (
@@ -44,6 +51,7 @@ ExpiringValue: TypeAlias = tuple[bytes, int]
 _EXPIRED: Final[ExpiringValue] = (b"", -1)
 
 
+@mypyc_attr(acyclic=True)
 class HashView:
     """A view of a hash. Fields are UTF-8 text of 1 to MAX_MEMBER_BYTES, values any bytes.
 
@@ -135,6 +143,7 @@ class HashView:
         raise NotImplementedError
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class PackedHash(HashView):
     """A small hash. Applying an edit copies it once. Expiring fields make most methods O(n)."""
 
@@ -249,7 +258,7 @@ class PackedHash(HashView):
         if not size:
             return Edit(b"", [])
         expires = self._spliced_expires(cuts, [time for _, _, time in new])
-        parts: list[Part] = [HEADER.pack(HASH, ENCODING_VERSION, 1 if expires else 0, size), expires]
+        parts: list[Part] = [packed_header(HASH, 1 if expires else 0, size), expires]
         if keeps_fields:
             parts += self._fields.unchanged()
         else:
@@ -266,6 +275,7 @@ class PackedHash(HashView):
         return b"" if column == _NEVER_PACKED * (len(column) // TIME_BYTES) else column
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class LargeHash(HashView):
     """A large hash. Each write also removes expired fields, up to twice as many as it changes."""
 

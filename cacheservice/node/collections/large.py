@@ -38,11 +38,14 @@ from struct import Struct
 from struct import error as struct_error
 from typing import Final, TypeAlias
 
+from librt.strings import BytesWriter
+from mypy_extensions import mypyc_attr
 from xxhash import xxh3_64, xxh3_64_intdigest
 
 from cacheservice.errors import CollectionTooLarge
 from cacheservice.limits import MAX_EDITED_ELEMENTS, MAX_ELEMENTS_AT_ONCE
-from cacheservice.node.collections.encoding import HASH, HEADER, LARGE
+from cacheservice.node.collections.encoding import HASH, HEADER, LARGE, header_writer
+from cacheservice.node.collections.numbers import write_uint32, write_uint64
 from cacheservice.node.collections.tree import (
     EMPTY,
     Splice,
@@ -77,8 +80,8 @@ _REVISION_END: Final = _REVISION_AT + 8
 _SUMMARY_END: Final = _REVISION_AT + _SUMMARY.size
 _DELTA_BYTES: Final = _DELTA.size
 _SPLICE_BYTES: Final = _SPLICE.size
-_PADDING: Final = bytes(SMALL_BYTES)
-"""Follows a stored summary; see `LargeEntry`."""
+_NO_DELTAS: Final = bytes(_SUMMARY_END - _REVISION_END + SMALL_BYTES)
+"""The rest of a stored summary, and the padding that `LargeEntry` needs."""
 
 Splices: TypeAlias = tuple[list[Splice], list[Splice]]
 """The splices of each tree."""
@@ -126,6 +129,7 @@ class Delta:
         return own
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class Large:
     """One revision of a large collection. Immutable."""
 
@@ -199,8 +203,9 @@ class Large:
     def summary(self) -> bytes:
         """Returns the collection's encoding in a stored entry."""
         expiring = 1 if self.kind == HASH and self.order.count else 0
-        header = HEADER.pack(self.kind, LARGE, expiring, self.rows.count)
-        return b"".join([header, _SUMMARY.pack(self.revision, 0, 0), _PADDING])
+        out = header_writer(self.kind, LARGE, expiring, self.rows.count)
+        write_uint64(out, self.revision)
+        return out.getvalue() + _NO_DELTAS
 
     def attached_to(self, packed: bytes) -> Packed:
         """Returns the packed entry, which must end with `summary`, with a reference to these contents."""
@@ -266,9 +271,14 @@ def encode_splices(splices: Splices) -> bytes:
 
 def _splice_parts(splices: Splices) -> list[bytes]:
     parts: list[bytes] = []
-    for number, own in enumerate([splices[0], splices[1]]):
-        for start, stop, rows in own:
-            parts.append(_SPLICE.pack(number, start, stop, len(rows)))
+    for number in range(2):
+        for start, stop, rows in splices[0] if number == ROWS else splices[1]:
+            head = BytesWriter()
+            head.append(number)
+            write_uint32(head, start)
+            write_uint32(head, stop)
+            write_uint32(head, len(rows))
+            parts.append(head.getvalue())
             parts.append(rows)
     return parts
 
@@ -300,7 +310,11 @@ def _delta_parts(deltas: Sequence[Delta], prefix: bytes) -> list[bytes | memoryv
     parts: list[bytes | memoryview] = [prefix]
     for delta in deltas:
         splices = delta.splices
-        parts.append(_DELTA.pack(delta.base, delta.revision, len(splices)))
+        head = BytesWriter()
+        write_uint64(head, delta.base)
+        write_uint64(head, delta.revision)
+        write_uint32(head, len(splices))
+        parts.append(head.getvalue())
         if isinstance(splices, SharedSplices):
             parts.extend(_splice_parts(splices.splices))
         else:

@@ -7,13 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from mypy_extensions import mypyc_attr
+
 from cacheservice.node.collections.edit import Cut, Edit, alters, as_splices, edit_to, growth, merged, trim_to
-from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, LIST, check_kind, parse_header
+from cacheservice.node.collections.encoding import (
+    LIST,
+    check_kind,
+    packed_header,
+    parse_header,
+)
 from cacheservice.node.collections.large import Large, check_edited, read_rows
 from cacheservice.node.collections.strings import PackedStrings
 from cacheservice.node.collections.tree import decode_rows, encode_row, offset_of, rank_at, rows_between
 
 
+@mypyc_attr(acyclic=True)
 class ListView:
     """A view of a list. Elements are any bytes.
 
@@ -56,24 +64,24 @@ class ListView:
 
         If `keep` is not 0, only the last `keep` elements remain.
         """
-        return self._edit([(self.size, self.size, len(elements))], list(elements[:]), keep)
+        return self._edit([(self.size, self.size, len(elements))], list(elements), keep)
 
     def push_front(self, elements: Sequence[bytes], *, keep: int = 0) -> Edit | None:
         """Adds these elements at the front, the last one first.
 
         If `keep` is not 0, only the first `keep` elements remain.
         """
-        return self._edit([(0, 0, len(elements))], list(elements[::-1]), -keep)
+        return self._edit([(0, 0, len(elements))], _reversed(list(elements)), -keep)
 
     def pop_back(self, count: int = 1) -> tuple[Edit | None, list[bytes]]:
         """Removes the last `count` elements. Returns the edit and the removed elements, the last first."""
         start = max(0, self.size - count)
-        return self._edit([(start, self.size, 0)], [], 0), self.elements(start)[::-1]
+        return self._edit([(start, self.size, 0)], [], 0), _reversed(self._slice(start, self.size))
 
     def pop_front(self, count: int = 1) -> tuple[Edit | None, list[bytes]]:
         """Removes the first `count` elements. Returns the edit and the removed elements."""
         stop = min(self.size, count)
-        return self._edit([(0, stop, 0)], [], 0), self.elements(0, stop)
+        return self._edit([(0, stop, 0)], [], 0), self._slice(0, stop)
 
     def splice(self, cuts: list[Cut], new: list[bytes]) -> Edit | None:
         """Replaces ranges of elements, which must not overlap, by the `new` ones."""
@@ -84,6 +92,7 @@ class ListView:
         return self._spliced(cuts, new) if alters(cuts) else None
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class PackedList(ListView):
     """A small list. Applying an edit copies it once, which is the only cost of a write."""
 
@@ -106,11 +115,10 @@ class PackedList(ListView):
         size = self.size + growth(cuts)
         if not size:
             return Edit(b"", [])
-        return Edit(
-            self._packed, [HEADER.pack(LIST, ENCODING_VERSION, 0, size), *self._elements.spliced(cuts, new)]
-        )
+        return Edit(self._packed, [packed_header(LIST, 0, size), *self._elements.spliced(cuts, new)])
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class LargeList(ListView):
     __slots__ = ("_large", "_max_bytes")
 
@@ -140,3 +148,8 @@ class LargeList(ListView):
     def _spliced(self, cuts: list[Cut], new: list[bytes]) -> Edit:
         check_edited(len(cuts))
         return edit_to(self._large.edited(as_splices(cuts, new, False), []))
+
+
+def _reversed(elements: list[bytes]) -> list[bytes]:
+    elements.reverse()
+    return elements

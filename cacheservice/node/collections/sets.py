@@ -10,13 +10,21 @@ from collections.abc import Collection, Iterable
 from itertools import compress
 from random import Random
 
+from mypy_extensions import mypyc_attr
+
 from cacheservice.node.collections.edit import Cut, Edit, as_splices, edit_to, growth, merged
-from cacheservice.node.collections.encoding import ENCODING_VERSION, HEADER, SET, check_kind, parse_header
+from cacheservice.node.collections.encoding import (
+    SET,
+    check_kind,
+    packed_header,
+    parse_header,
+)
 from cacheservice.node.collections.large import Large, check_edited, read_rows
 from cacheservice.node.collections.strings import PackedStrings
 from cacheservice.node.collections.tree import find
 
 
+@mypyc_attr(acyclic=True)
 class SetView:
     """A view of a set. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES.
 
@@ -82,6 +90,7 @@ class SetView:
         return self._edit(merged([(row, row + 1, 0) for row in rows]), []) if rows else None, len(rows)
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class PackedSet(SetView):
     """A small set. Applying an edit copies it once."""
 
@@ -104,11 +113,10 @@ class PackedSet(SetView):
         size = self.size + growth(cuts)
         if not size:
             return Edit(b"", [])
-        return Edit(
-            self._packed, [HEADER.pack(SET, ENCODING_VERSION, 0, size), *self._members.spliced(cuts, new)]
-        )
+        return Edit(self._packed, [packed_header(SET, 0, size), *self._members.spliced(cuts, new)])
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class LargeSet(SetView):
     __slots__ = ("_large", "_max_bytes")
 

@@ -22,6 +22,9 @@ from struct import Struct
 from typing import Final, NamedTuple, TypeAlias, assert_never
 from zlib import crc32
 
+from librt.strings import BytesWriter, read_f64_be, write_f64_be
+from mypy_extensions import mypyc_attr
+
 from cacheservice.errors import CounterOverflow, FailedPrecondition
 from cacheservice.limits import MAX_EDITED_ELEMENTS
 from cacheservice.node.collections.edit import (
@@ -36,10 +39,9 @@ from cacheservice.node.collections.edit import (
     trim_to,
 )
 from cacheservice.node.collections.encoding import (
-    ENCODING_VERSION,
-    HEADER,
     SORTED_SET,
     check_kind,
+    packed_header,
     parse_header,
 )
 from cacheservice.node.collections.large import Large, check_edited, read_rows
@@ -49,9 +51,7 @@ from cacheservice.node.collections.tree import Splice, decode_rows, encode_row, 
 
 SCORE_BYTES: Final = 8
 _pack_score: Final = Struct("=d").pack
-_BIG_ENDIAN: Final = Struct(">d")
 _INVERTED: Final = bytes(range(255, -1, -1))
-_WITH_OTHER_SIGN: Final = [bytes((number ^ 0x80,)) for number in range(256)]
 _AFTER_ALL: Final = b"\xff"
 """Sorts after every member, since those are UTF-8."""
 _MAX_WHOLE: Final = 2.0**64
@@ -82,6 +82,7 @@ class ScoreRange(NamedTuple):
     without_high: bool = False
 
 
+@mypyc_attr(acyclic=True)
 class SortedSetView:
     """A view of a sorted set. Members are UTF-8 text of 1 to MAX_MEMBER_BYTES; no score is NaN.
 
@@ -193,6 +194,7 @@ class SortedSetView:
         raise NotImplementedError
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class PackedSortedSet(SortedSetView):
     """A small sorted set. Applying an edit copies it once.
 
@@ -268,7 +270,7 @@ class PackedSortedSet(SortedSetView):
         members = [member for _, member in new]
         scores = b"".join([_pack_score(score) for score, _ in new])
         middle = self._fingerprints
-        parts: list[Part] = [HEADER.pack(SORTED_SET, ENCODING_VERSION, 0, size)]
+        parts: list[Part] = [packed_header(SORTED_SET, 0, size)]
         parts += spliced((self._scores, middle), SCORE_BYTES, cuts, scores)
         parts += spliced(
             (middle, middle + old), 1, cuts, bytes([fingerprint_of(member) for member in members])
@@ -324,6 +326,7 @@ class PackedSortedSet(SortedSetView):
         return members, scores
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class LargeSortedSet(SortedSetView):
     """A large sorted set. A member lookup is O(log n), and so is the removal of each member of a range."""
 
@@ -443,15 +446,14 @@ def _without_ranks(large: Large, start: int, stop: int) -> Large:
 
 def encode_score(score: float) -> bytes:
     """Returns eight bytes that sort like the scores. -0.0 becomes 0.0."""
-    raw: bytes = _BIG_ENDIAN.pack(score + 0.0)
-    return raw.translate(_INVERTED) if raw[0] & 0x80 else _WITH_OTHER_SIGN[raw[0]] + raw[1:]
+    out = BytesWriter()
+    write_f64_be(out, score if score < 0.0 else -abs(score))  # The sign bit is set in both cases.
+    return out.getvalue().translate(_INVERTED) if score < 0.0 else out.getvalue()
 
 
 def decode_score(key: bytes) -> float:
     """Returns the score that `key` begins with."""
-    is_positive = key[0] & 0x80
-    score: float = _BIG_ENDIAN.unpack_from(key if is_positive else key[:SCORE_BYTES].translate(_INVERTED))[0]
-    return -score if is_positive else score
+    return -read_f64_be(key, 0) if key[0] & 0x80 else read_f64_be(key[:SCORE_BYTES].translate(_INVERTED), 0)
 
 
 def _sum(score: float, delta: float) -> float:

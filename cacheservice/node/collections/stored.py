@@ -14,6 +14,7 @@ from random import Random
 from struct import Struct
 from typing import Final
 
+from mypy_extensions import mypyc_attr
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.node.collections.edit import Edit, Part
@@ -25,9 +26,9 @@ from cacheservice.node.collections.lists import LargeList, ListView, PackedList
 from cacheservice.node.collections.numbers import uint16_at
 from cacheservice.node.collections.sets import LargeSet, PackedSet, SetView
 from cacheservice.node.collections.sorted_sets import LargeSortedSet, PackedSortedSet, SortedSetView
-from cacheservice.store import Entry, Packed, is_collection, pack, unpack
+from cacheservice.store import Entry, Packed, is_collection, pack
 from cacheservice.store import value_start as value_start_of
-from cacheservice.store.entry import MAX_DURATION_MS
+from cacheservice.store.entry import MAX_DURATION_MS, head_of
 
 MAX_IDS: Final = 1_000
 """Number of writes whose ids are remembered with a collection."""
@@ -76,6 +77,7 @@ def has_rows(packed: bytes, start: int, now: int) -> bool:
     return start < len(packed)
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class StoredCollection:
     """A key's entry as collection operations see it: the collection at `packed[start:]`, and metadata.
 
@@ -170,18 +172,18 @@ class StoredCollection:
     def with_ids(self, parts: list[Part], request_id: bytes) -> list[Part]:
         """Returns the parts of the whole value: `ids_with`, then those of an edit. [] if both are empty."""
         ids = self.ids_with(request_id)
-        if ids or not parts:
-            return ids + parts
-        return [NO_IDS, *parts]
+        if parts and not ids:
+            ids.append(NO_IDS)
+        return ids + parts
 
     def _is_recent(self, place: int) -> bool:
         recorded_at: int = _TIME.unpack_from(self.packed, place + _DIGEST.size)[0]
         return recorded_at > self.now // 1_000 - ID_SECONDS
 
 
-def unpack_head(packed: bytes, value_start: int) -> Entry:
+def unpack_head(packed: bytes) -> Entry:
     """Returns an entry without its value. A collection's expiry is its own, regardless of its fields."""
-    head = unpack(Packed(packed[:value_start]))
+    head = head_of(packed)
     if head.collection:
         head.expires, head.outlives_fields_ms = own_expiry(head), 0
     return head

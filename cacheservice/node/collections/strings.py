@@ -13,17 +13,15 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Collection
 from operator import le
-from struct import Struct
 from sys import byteorder
 from typing import Final
 
 from librt.strings import BytesWriter, read_i32_le, read_i64_le, write_i32_le, write_i64_le
-from mypy_extensions import i64
+from mypy_extensions import i64, mypyc_attr
 
 from cacheservice.node.collections.edit import Cut, Part, spliced
-from cacheservice.node.collections.numbers import IS_LITTLE_ENDIAN, uint32_at
+from cacheservice.node.collections.numbers import IS_LITTLE_ENDIAN, uint32_at, uint32_bytes, write_uint32
 
-_pack_uint32: Final = Struct("=I").pack
 _ZERO: Final = bytes(4)
 _WIDTH_BYTES: Final = 4
 _MAX_JOINED_BYTES: Final = 256 * 1024
@@ -40,6 +38,7 @@ BULK_LOOKUP_THRESHOLD: Final = 64
 """For this many lookups or more, it is faster to unpack all strings first."""
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class PackedStrings:
     """The `count` strings that are packed in `buffer` from `start` on."""
 
@@ -116,23 +115,23 @@ class PackedStrings:
         """
         width = self._width if self._count else len(new[0])
         is_short = width * len(new) <= _MAX_JOINED_BYTES
-        if width and is_short and not [string for string in new if len(string) != width]:
-            return [_pack_uint32(width), *spliced((self._data, self.end), width, cuts, b"".join(new))]
+        if width and is_short and all(len(string) == width for string in new):
+            return [uint32_bytes(width), *spliced((self._data, self.end), width, cuts, b"".join(new))]
         old, data = self._all_offsets(), self._data
         parts: list[Part] = []
-        ends: list[bytes | bytearray] = [_ZERO]
+        ends: list[bytes] = [_ZERO]
         row = used = moved = kept_from = 0
         for start, stop, added in cuts:
             kept_to = uint32_at(old, _OFFSET_BYTES * start)
             parts.append((data + kept_from, data + kept_to))
             ends.append(_shift_offsets(old[_OFFSET_BYTES * (row + 1) : _OFFSET_BYTES * (start + 1)], moved))
             end = kept_to + moved
-            column = bytearray()  # An object for each offset would take 30 times the memory.
+            column = BytesWriter()  # An object for each offset would take 30 times the memory.
             for index in range(used, used + added):
                 end += len(new[index])
                 parts.append(new[index])
-                column += _pack_uint32(end)
-            ends.append(column)
+                write_uint32(column, end)
+            ends.append(column.getvalue())
             kept_from = uint32_at(old, _OFFSET_BYTES * stop)
             moved = end - kept_from
             used += added
@@ -142,7 +141,7 @@ class PackedStrings:
         offsets = b"".join(ends)
         width = _common_width(offsets)
         if width:
-            return [_pack_uint32(width), *parts]
+            return [uint32_bytes(width), *parts]
         # The offsets before the first cut are unchanged.
         same = _OFFSET_BYTES * (cuts[0][0] + 1) if self._count and not self._width else 0
         return [_ZERO, (self._offsets, self._offsets + same), offsets[same:], *parts]

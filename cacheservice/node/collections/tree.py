@@ -17,11 +17,12 @@ from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final, TypeAlias
 
-from mypy_extensions import mypyc_attr
+from mypy_extensions import i64, mypyc_attr
 
 LEAF_BYTES = 1_536
 """Maximum size of a leaf with more than one row."""
-FANOUT = 32
+FANOUT = 16
+"""A change touches every child of each node on its way, and most of them are not in the processor's cache."""
 NODE_BYTES: Final = 200
 """Approximate memory of a node without its rows: the object, its `bytes`, first key and parent's slot."""
 
@@ -72,7 +73,7 @@ EMPTY: Final = Subtree(b"", _NO_CHILDREN, b"", 0, 0, 0)
 
 def encode_row(key: bytes, value: bytes) -> bytes:
     if len(key) < _LONG and len(value) < _LONG:
-        return b"".join([_BYTE[len(key)], _BYTE[len(value)], key, value])
+        return b"%b%b%b%b" % (_BYTE[len(key)], _BYTE[len(value)], key, value)
     return b"".join([_LONG_SIZES.pack(_LONG, len(key), len(value)), key, value])
 
 
@@ -88,10 +89,11 @@ def _bounds(rows: bytes, at: int) -> tuple[int, int, int]:
 
 def _skip(rows: bytes, at: int, count: int) -> int:
     """Returns the offset `count` rows after the offset `at`."""
-    for _ in range(count):
-        size = rows[at]
-        at = at + 2 + size + rows[at + 1] if size != _LONG else _bounds(rows, at)[2]
-    return at
+    end: i64 = at
+    for _row in range(i64(count)):  # Compiled, a variable that is named `_` would be an object.
+        size: i64 = rows[end]
+        end = end + 2 + size + i64(rows[end + 1]) if size != _LONG else i64(_bounds(rows, end)[2])
+    return end
 
 
 def count_rows(rows: bytes) -> int:
@@ -162,11 +164,16 @@ def find(node: Subtree, key: bytes) -> tuple[int, bytes | None]:
                 low = middle + 1
             else:
                 high = middle
-        for index in range(low - 1):
-            rank += children[index].count
+        if 2 * low <= len(children):  # Each child that is counted may be a cache miss.
+            for index in range(low - 1):
+                rank += children[index].count
+        else:
+            rank += node.count
+            for index in range(low - 1, len(children)):
+                rank -= children[index].count
         node = children[low - 1]
     rows, at, end = node.data, 0, node.size
-    for _ in range((node.count - 1) // _STRIDE):
+    for _step in range((node.count - 1) // _STRIDE):
         ahead = _skip(rows, at, _STRIDE)
         start, value, _end = _bounds(rows, ahead)
         if rows[start:value] >= key:
@@ -197,9 +204,10 @@ def _begins_after(node: Subtree, key: bytes) -> bool:
 
 def rows_between(node: Subtree, start: int, stop: int) -> bytes:
     """Returns the encoded rows with ranks from `start` to before `stop`. O(log n + rows returned)."""
+    if start >= stop:
+        return b""
     runs: list[bytes] = []
-    if start < stop:
-        _collect(node, start, stop, runs)
+    _collect(node, start, stop, runs)
     return b"".join(runs)
 
 
@@ -299,7 +307,7 @@ def _spliced(node: Subtree, splices: list[Splice], offset: int) -> list[Subtree]
     """
     if not node.children:
         return _spliced_leaf(node, splices, offset)
-    children = node.children[:]
+    children = node.children.copy()
     last, index, at, is_sparse = children[-1], 0, 0, False
     count, size, memory = node.count, node.size, node.memory
     next_start = splices[0][0]
@@ -312,12 +320,16 @@ def _spliced(node: Subtree, splices: list[Splice], offset: int) -> list[Subtree]
         while index < len(splices) and (splices[index][0] < end or child is last):
             index += 1
         start, stop, _ = splices[index - 1]
-        nodes = _spliced(child, splices[first:index], offset) if start >= offset or stop < end else []
+        own = splices if index - first == len(splices) else splices[first:index]
+        nodes = _spliced(child, own, offset) if start >= offset or stop < end else []
         count, size, memory = count - child.count, size - child.size, memory - child.memory
         for new in nodes:
             count, size, memory = count + new.count, size + new.size, memory + new.memory
             is_sparse = is_sparse or _is_sparse(new)
-        children[at : at + 1] = nodes
+        if len(nodes) == 1:
+            children[at] = nodes[0]
+        else:
+            children[at : at + 1] = nodes
         if stop > end:
             index -= 1
         if index == len(splices):
@@ -340,7 +352,7 @@ def _spliced_leaf(leaf: Subtree, splices: list[Splice], offset: int) -> list[Sub
             runs.append(rows)
             count += count_rows(rows)
             added += len(rows)
-        at, row = _skip(data, kept, end - first), end
+        at, row = len(data) if end == leaf.count else _skip(data, kept, end - first), end
         count -= end - first
     runs.append(data[at:] if at else data)
     if added > limit or leaf.size > limit:

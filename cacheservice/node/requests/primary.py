@@ -55,6 +55,7 @@ from cacheservice.node.operations import (
     Set,
     SetResult,
     Transaction,
+    TransactionResult,
     Write,
     WriteCollection,
     is_pop,
@@ -312,7 +313,12 @@ class Primary:
                 room.is_full = isinstance(error, AnswerTooLarge)
                 applied.has_postponed = applied.has_postponed or isinstance(error, Postponed)
             applied.results.append(result)
-            if len(applied.changes) == changes_before and self._needs_confirmation(operation, result):
+            is_done = isinstance(result, TransactionResult) and not self._needs_commit()
+            if (
+                len(applied.changes) == changes_before
+                and not is_done
+                and self._needs_confirmation(operation, result)
+            ):
                 self._add_confirmations(applied, position)
         applied.charge += room.used - room.written
         return self._after_recalls(applied.budget, applied.operations, self._commit_results(applied))
@@ -359,7 +365,14 @@ class Primary:
         if applied.changes and len(operation.keys) >= max_keys:
             raise too_large()
         max_bytes = room.limit - room.used if position else self.max_response_bytes
-        result, changes = self.transactions.execute(operation, refusal, max_bytes, self.observer, max_keys)
+        # Only its coordinator repeats a transaction, and only if it has had to wait for the result.
+        is_final = applied.budget.hops_left == MAX_HOPS and operation.first_sent_at is None
+        is_final = is_final and not (self._needs_commit() or self.barrier.is_on)
+        result, changes = self.transactions.execute(
+            operation, refusal, max_bytes, self.observer, max_keys, is_final
+        )
+        if is_final or not changes:
+            return result
         for change in changes:
             applied.add(position, change)
         size = bytes_in(changes)
@@ -463,6 +476,8 @@ class Primary:
 
     def _needs_confirmation(self, operation: Operation, result: Result) -> bool:
         """Whether replicas must confirm the key's state although the operation has changed nothing."""
+        if isinstance(result, TransactionResult):  # Compiled, this test is much faster than those for errors.
+            return is_read_modify_write(operation) or self._ownership.is_strict(operation.key)
         if isinstance(result, OutcomeUnknown) and RECORDS_KEY in result.metadata:
             return True  # A successor may have executed the write.
         if self._ownership.is_strict(operation.key):

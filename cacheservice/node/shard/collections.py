@@ -101,7 +101,7 @@ def wrong_kind_error(shard: Shard, packed: Packed) -> WrongKind | None:
         return None
     error = wrong_kind(kind_at(packed, stored.start), "value")
     error.metadata["version"] = str(stored.version)
-    error.metadata["age_ms"] = str(max(0, now - unpack_head(packed, stored.value_start).created))
+    error.metadata["age_ms"] = str(max(0, now - unpack_head(packed).created))
     return error
 
 
@@ -227,7 +227,7 @@ def _open(shard: Shard, packed: bytes | None, now: int) -> StoredCollection:
 
 
 def _head(stored: StoredCollection) -> Entry | None:
-    return unpack_head(stored.packed, stored.value_start) if stored.version else None
+    return unpack_head(stored.packed) if stored.version else None
 
 
 def _sets_ttl(operation: WriteCollection, old: Entry | None) -> bool:

@@ -49,33 +49,32 @@ def _check_entry_size(shard: Shard, key: str, packed: Packed) -> None:
         )
 
 
-def check_room(shard: Shard, entries: dict[str, Packed], written: Mapping[str, str]) -> None:
-    """Raises ResourceExhausted unless there is room for the entries that a transaction writes.
+def check_sizes(shard: Shard, entries: dict[str, Packed]) -> None:
+    """Raises EntryTooLarge if one of the entries that a transaction writes can never fit."""
+    for key, packed in entries.items():
+        # `large.check_write` has checked those with contents.
+        if (shard.quota_ledgers or len(packed) > _SMALL_BYTES) and not contents_bytes(packed):
+            _check_entry_size(shard, key, packed)
 
-    `written` has the kind of each key that it changes; those without an entry are deleted. If there is only
-    one entry, storing it may still fail.
+
+def check_growth(shard: Shard, entries: dict[str, Packed], written: Mapping[str, str]) -> None:
+    """Raises NamespaceFull unless namespaces that never evict have room for a transaction's entries.
+
+    `written` has the kind of each key that it changes; those without an entry are deleted.
 
     Workers must be able to empty a full queue. So a transaction that only moves contents, such as LMOVE or
     RENAME, needs no free memory. And one that writes several hashes or sets may go up to `Store.grace_limit`:
     that is how the workers of Celery and RQ record a job that they have popped, which would otherwise be
     lost.
     """
-    if shard.quota_ledgers:
-        check_quotas(shard, {key: memory_of(key, entries.get(key)) for key in written})
-    for key, packed in entries.items():
-        # `large.check_write` has checked those with contents.
-        if (shard.quota_ledgers or len(packed) > _SMALL_BYTES) and not contents_bytes(packed):
-            _check_entry_size(shard, key, packed)
-    changes = [_growth(shard, key, entries.get(key)) for key in written] if shard.has_noeviction else []
-    if min(changes, default=0) < 0 and sum(changes) <= ROOM_BYTES:
+    changes = [_growth(shard, key, entries.get(key)) for key in written]
+    if any(each < 0 for each in changes) and sum(changes) <= ROOM_BYTES:
         for key in entries:
             shard.growth.discard(key)
     else:
         growth, has_grace = 0, len(written) > 1 and _RECORD_KINDS.issuperset(written.values())
         for key, packed in entries.items():
             growth += check_headroom(shard, key, packed, growth, has_grace)
-    if len(entries) > 1:
-        make_room(shard, entries)
 
 
 def check_quotas(shard: Shard, sizes: dict[str, int]) -> None:

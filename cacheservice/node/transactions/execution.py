@@ -28,6 +28,7 @@ from cacheservice.store import Packed, pack, value_start, version_of
 from cacheservice.wire.pop_ids import LARGE_RESULT_BYTES, POPPED_ELEMENTS, TOO_MANY_POPS
 
 _GROUP_IS_FULL: Final = "earlier transactions on these keys wait for replicas"
+_NO_KEYS: Final[list[str]] = []
 _NO_RESPONSE: Final = pack_result(TransactionResult([]))
 
 
@@ -41,11 +42,13 @@ def execute(
     max_keys: int = MAX_BATCH,
     on_script_error: OnScriptError | None = None,
     before_page: BeforePage | None = None,
+    is_final: bool = False,
 ) -> tuple[Success, list[Change]]:
     """Returns the result and the changes to commit. If it raises, nothing has changed.
 
     Raises AnswerTooLarge if the two exceed `room` bytes, but would fit into a message of their own.
     So does a script that uses more than `max_keys`. `run` replaces `Transaction.run`.
+    No other attempt follows one that `is_final`, so that leaves no completion record.
     """
     keyspace: Keyspace
     is_retry = operation.first_sent_at is not None
@@ -65,18 +68,38 @@ def execute(
         return recorded, [merging.confirmation(shard, key) for key in operation.keys]
     if len(operation.writes) > 1:
         _check_group(shard, operation)
-    result = TransactionResult((run or operation.run)(keyspace))
+    result = TransactionResult((operation.run if run is None else run)(keyspace))
     undeclared = keyspace.pack_undeclared() if isinstance(keyspace, OpenKeyspace) else b""
     if undeclared:
         _check_undeclared(shard, operation, keyspace.now, max_keys)
     size = result.size + len(undeclared)
-    size += sum([ROW_BYTES + len(key) + item.size for key, item in keyspace.staged.items()])
+    for key, item in keyspace.staged.items():
+        size += ROW_BYTES + len(key) + item.size
     if size > room:
         raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()
-    is_large_write = result.size >= LARGE_RESULT_BYTES and len(keyspace.staged) > 0
+    has_record = operation.request_id != 0 and not is_final
+    is_large_write = has_record and result.size >= LARGE_RESULT_BYTES and len(keyspace.staged) > 0
     if is_large_write and not shard.completions.has_room_for_large_pop(operation, keyspace.now):
         raise Postponed(TOO_MANY_POPS, resource=POPPED_ELEMENTS)
-    return result, _commit(shard, operation, keyspace, result, undeclared) if operation.writes else []
+    if not operation.writes:
+        return result, []
+    version = shard.next_version()
+    changes = _commit(shard, operation, keyspace, version)
+    # An attempt that changed nothing needs a record only to stop an earlier one that is still on its way.
+    if has_record and (keyspace.staged or operation.first_sent_at is not None):
+        response = pack_result(result)
+        _record(
+            shard,
+            operation,
+            changes,
+            response + undeclared if undeclared else response,
+            version,
+            keyspace.now,
+        )
+    elif not is_final:
+        for change in changes:
+            change.attach(shard.completions.unchanged(change.key, keyspace.now))
+    return result, changes
 
 
 def _check_keys(shard: Shard, operation: Transaction, *, is_retry: bool) -> None:
@@ -107,21 +130,24 @@ def _check_undeclared(shard: Shard, operation: Transaction, now: int, max_keys: 
 def _recorded(shard: Shard, operation: Transaction, now: int) -> Success | None:
     """Returns the result of an earlier attempt, or None if this one may be executed."""
     records = [shard.completions.recall(operation, key, False, now) for key in operation.keys]
+    if all(record is None for record in records):
+        return None
     results = [unpack_result(operation, record) for record in records if record is not None]
-    if 0 < len(results) < len(operation.keys):
+    if len(results) < len(operation.keys):
         raise OutcomeUnknown("another attempt of this transaction came first, and its result is lost")
-    return results[0] if results else None
+    return results[0]
 
 
-def _commit(
-    shard: Shard, operation: Transaction, keyspace: Keyspace, result: TransactionResult, undeclared: bytes
-) -> list[Change]:
+def _commit(shard: Shard, operation: Transaction, keyspace: Keyspace, version: int) -> list[Change]:
     """Stores the staged writes. Returns a change for every key; replicas confirm the unchanged ones."""
-    staged, now, version = keyspace.staged, keyspace.now, shard.next_version()
-    missed = _stage_deletions(shard, operation, keyspace)
-    for key in operation.writes:
-        if key not in staged:  # Storing an entry counts as a use, and so has reading one of the other keys.
-            shard.store.use(key)
+    staged, missed = keyspace.staged, _NO_KEYS
+    if len(staged) < len(operation.writes):
+        missed = _stage_deletions(shard, operation, keyspace)
+        for key in operation.writes:
+            if (
+                key not in staged
+            ):  # Storing an entry counts as a use, and so has reading one of the other keys.
+                shard.store.use(key)
     entries = {
         key: _packed(shard, key, item, version, keyspace)
         for key, item in staged.items()
@@ -141,12 +167,6 @@ def _commit(
             shard.changes.key_changed(key, version)
     if len(staged) > 1:
         shard.disk.keep_together(list(staged))
-    # An attempt that changed nothing needs a record only to stop an earlier one that is still on its way.
-    if operation.request_id and (staged or operation.first_sent_at is not None):
-        _record(shard, operation, changes, pack_result(result) + undeclared, version, now)
-    else:
-        for change in changes:
-            change.attach(shard.completions.unchanged(change.key, now))
     return changes
 
 
@@ -172,7 +192,13 @@ def _check_room(
             sizes[key] = max(len(entries[key]), item.size) if key in entries else 0
         if shard.unconfirmed.overflows(sizes, shard.max_response_bytes):
             raise Postponed(_GROUP_IS_FULL)
-    room.check_room(shard, entries, {key: item.kind for key, item in staged.items()})
+    if shard.quota_ledgers:
+        room.check_quotas(shard, {key: room.memory_of(key, entries.get(key)) for key in staged})
+    room.check_sizes(shard, entries)
+    if shard.has_noeviction:
+        room.check_growth(shard, entries, {key: item.kind for key, item in staged.items()})
+    if len(entries) > 1:  # If there is only one, storing it may still fail.
+        room.make_room(shard, entries)
 
 
 def _store(
@@ -181,22 +207,24 @@ def _store(
     """Stores the entries, and deletes the other staged keys. Returns a change for each key, staged first."""
     staged, now = keyspace.staged, keyspace.now
     changes: list[Change] = []
-    sources = _sources(shard, operation) if len(operation.keys) > 1 else {}
-    for key in [*staged, *[key for key in operation.keys if key not in staged]]:
-        if key in entries and (contents := large_in(entries[key])) is not None:
-            source = sources.get(contents.base, key)
-            changes.append(large.put(shard, key, entries[key], contents, "" if source == key else source))
-        elif key in entries:
-            # A replica that cannot use a patch would lack a part of the transaction until it is resent.
-            is_alone = shard.makes_deltas and len(operation.keys) == 1
-            delta = _delta(shard, key, staged[key], entries[key], now) if is_alone else None
-            base = shard.stored_version(key) if is_alone and staged[key].has_stored_value else 0
-            change = Change(key, version, shard.put(key, version, entries[key]), delta=delta)
-            changes.append(merging.as_touch(shard, change, base) if base else change)
-        elif key in staged:
+    sources = _sources(shard, operation) if len(operation.keys) > 1 else None
+    for key, item in staged.items():
+        packed = entries.get(key)
+        if packed is None:
             shard.remove(key, version, Deleter.CLIENT)
             changes.append(Change(key, version, None))
+        elif (contents := large_in(packed)) is not None:
+            source = key if sources is None else sources.get(contents.base, key)
+            changes.append(large.put(shard, key, packed, contents, "" if source == key else source))
         else:
+            # A replica that cannot use a patch would lack a part of the transaction until it is resent.
+            is_alone = shard.makes_deltas and len(operation.keys) == 1
+            delta = _delta(shard, key, item, packed, now) if is_alone else None
+            base = shard.stored_version(key) if is_alone and item.has_stored_value else 0
+            change = Change(key, version, shard.put(key, version, packed), delta=delta)
+            changes.append(merging.as_touch(shard, change, base) if base else change)
+    for key in operation.keys:
+        if key not in staged:
             shard.block_restore(key)
             changes.append(merging.confirmation(shard, key))
     return changes
@@ -229,7 +257,8 @@ def _packed(shard: Shard, key: str, item: Item, version: int, keyspace: Keyspace
     head.version = version
     shard.source_versions.inherit(key, head, keyspace.source_version, keyspace.now)
     if not head.collection:
-        return Packed(pack(head) + item.data[item.start :])
+        head.value = item.data[item.start :] if item.start else item.data
+        return pack(head)
     end = len(item.data) if item.kind else start_of(item.data, item.start)
     value = Edit(item.data, [(item.start, end)], large_in(item.data) if item.kind else None)
     return pack_collection(head, value, keyspace.now, keyspace.wall_ms)

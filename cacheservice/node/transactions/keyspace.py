@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import Final
+from typing import Final, TypeAlias
 
+from mypy_extensions import mypyc_attr
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import Clock
@@ -33,12 +34,15 @@ _MAX_TTL_MS: Final = int(MAX_TTL_SECONDS * 1_000)
 
 OnScriptError = Callable[[list[bytes], str], None]
 """Gets each command that fails in or as a script, and its error, which the caller may never see."""
+Undo: TypeAlias = "dict[str, Item | None] | None"
+"""What was staged at a savepoint for each key that has been written since; None if nothing at all was."""
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class Item:
     """The state of a key within a transaction. It is immutable, so that a write can be undone."""
 
-    __slots__ = ("data", "head", "kind", "parts", "start")
+    __slots__ = ("data", "head", "kind", "parts", "size", "start")
 
     def __init__(
         self, kind: str, head: Entry, data: bytes, start: int = 0, parts: list[Part] | None = None
@@ -52,12 +56,9 @@ class Item:
         """Offset of the value in `data`."""
         self.parts = parts
         """For a collection: `data` as an edit of the stored entry, from which replicas get a patch."""
-
-    @property
-    def size(self) -> int:
+        contents = large_in(data)
+        self.size = len(data) + (0 if contents is None else contents.pending_bytes)
         """Size in a message to a replica, at most, in bytes."""
-        contents = large_in(self.data)
-        return len(self.data) + (0 if contents is None else contents.pending_bytes)
 
     @property
     def has_stored_value(self) -> bool:
@@ -71,6 +72,7 @@ class Item:
 _MISSING: Final = Item("", Entry(b"", 0, 0), b"")
 
 
+@mypyc_attr(acyclic=True, free_list_len=1)
 class Keyspace:
     """The view of a transaction's declared keys. Using any other key raises InvalidArgument.
 
@@ -92,8 +94,13 @@ class Keyspace:
         """The keys that were set or deleted before they were read."""
         self.on_script_error: OnScriptError | None = None
         self._staged_bytes = 0
-        self._undo: dict[str, Item | None] = {}
-        self._stored: dict[str, Item] = {}
+        self._undo: Undo = None
+        self._first: Item | None = None
+        self._stored: dict[str, Item] | None = None
+        """`_first` is the stored state of the transaction's first key, and `_stored` that of the others."""
+        self._opened: StoredCollection | None = None
+        """The last result of `collection`, until the next write."""
+        self._opened_key = ""
         self._stored_bytes = 0
         self._shard = shard
         self._operation = operation
@@ -197,12 +204,16 @@ class Keyspace:
 
     def collection(self, key: str) -> StoredCollection:
         """Opens a collection, which is empty if the key is missing. Raises WrongKind for a plain value."""
-        item = self.item(key)
-        if item.kind == "value":
-            raise wrong_kind("value", "collection")
-        return StoredCollection(
-            item.data, item.start, 1, self.wall_ms, self.random, self.ttl_ms(key), self.max_bytes
-        )
+        opened = self._opened
+        if opened is None or key != self._opened_key:
+            item = self.item(key)
+            if item.kind == "value":
+                raise wrong_kind("value", "collection")
+            opened = StoredCollection(
+                item.data, item.start, 1, self.wall_ms, self.random, self.ttl_ms(key), self.max_bytes
+            )
+            self._opened, self._opened_key = opened, key
+        return opened
 
     def edit(self, key: str, edit: Edit) -> None:
         """Applies an edit of the key's present `collection`. Raises NamespaceFull or InvalidArgument."""
@@ -305,13 +316,18 @@ class Keyspace:
         self.source_version = 0
         return True
 
-    def savepoint(self) -> dict[str, Item | None]:
+    def savepoint(self) -> Undo:
         """Begins a nested transaction. Pass the result to `release` at its end."""
-        outer, self._undo = self._undo, {}
+        outer, self._undo = self._undo, {} if self.staged else None
         return outer
 
     def roll_back(self) -> None:
         """Undoes the writes since the innermost savepoint."""
+        self._opened = None
+        if self._undo is None:
+            self.staged.clear()
+            self._staged_bytes = 0
+            return
         for key, item in self._undo.items():
             self._staged_bytes -= self.staged.pop(key).size
             if item is not None:
@@ -319,10 +335,12 @@ class Keyspace:
                 self._staged_bytes += item.size
         self._undo = {}
 
-    def release(self, outer: dict[str, Item | None]) -> None:
+    def release(self, outer: Undo) -> None:
         """Ends the innermost savepoint."""
-        for key, item in self._undo.items():
-            outer.setdefault(key, item)
+        if outer is not None:
+            assert self._undo is not None  # What was staged at the outer savepoint still was at this one.
+            for key, item in self._undo.items():
+                outer.setdefault(key, item)
         self._undo = outer
 
     def check_size(self, response_bytes: int) -> None:
@@ -331,13 +349,27 @@ class Keyspace:
             raise transaction_too_large(response_bytes + self._staged_bytes, self.max_bytes)
 
     def item(self, key: str) -> Item:
-        item = self.staged.get(key) or self._stored.get(key)
-        if item is None:
-            if self._stored_bytes > self.max_bytes:  # Decompressed values take memory of their own.
-                self._stored, self._stored_bytes = {}, 0
-            item = self._stored[key] = self._load(key)
-            self._stored_bytes += len(item.data)
+        item = self._known(key)
+        if item is not None:
+            return item
+        item = self._load(key)
+        if key == self._operation.key:
+            self._first = item
+            return item
+        # Decompressed values take memory of their own.
+        if self._stored is None or self._stored_bytes > self.max_bytes:
+            self._stored, self._stored_bytes = {}, 0
+        self._stored[key] = item
+        self._stored_bytes += len(item.data)
         return item
+
+    def _known(self, key: str) -> Item | None:
+        """Returns the key's state if it has been written or read."""
+        if self.staged and (item := self.staged.get(key)) is not None:
+            return item
+        if key == self._operation.key:
+            return self._first
+        return None if self._stored is None else self._stored.get(key)
 
     def _load(self, key: str) -> Item:
         shard, now = self._shard, self.now
@@ -352,16 +384,17 @@ class Keyspace:
             return _MISSING
         data = shard.compression.decompress(packed)
         start = value_start(data)
-        head = unpack_head(data, start)
+        head = unpack_head(data)
         source = head.source_version or head.version
         self.source_version = min(self.source_version or source, source)
         if head.collection:
-            return Item(self._kind_of(data, start), head, data, start, [(0, len(data))])
+            whole: list[Part] | None = [(0, len(data))] if shard.makes_deltas else None
+            return Item(self._kind_of(data, start), head, data, start, whole)
         return Item("value", head, data, start) if head.is_fresh(now) and not head.absent else _MISSING
 
     def mark_replaced(self, key: str) -> None:
         """Notes that the next write does not depend on the key's value, unless that was read before."""
-        if key not in self._stored and key not in self.staged:
+        if self._known(key) is None:
             self.replaced.append(key)
 
     def _stage(self, key: str, item: Item) -> None:
@@ -373,8 +406,10 @@ class Keyspace:
         growth = item.size - (0 if previous is None else previous.size)
         self.check_size(growth)
         self._staged_bytes += growth
-        self._undo.setdefault(key, previous)
+        if self._undo is not None:
+            self._undo.setdefault(key, previous)
         self.staged[key] = item
+        self._opened = None
 
     def _kind_of(self, data: bytes, start: int) -> str:
         first = start_of(data, start)

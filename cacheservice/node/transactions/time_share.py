@@ -35,7 +35,8 @@ class TimeShare:
 
     def record(self, key: str, began: int, ended: int) -> None:
         if ended == began:
-            self._slow_keys.discard(key)
+            if self._slow_keys:
+                self._slow_keys.discard(key)
             return
         self._repaid_at = _charged(self._repaid_at, began, ended, PAUSE_RATIO)
         if key in self._slow_keys:  # One slow run alone may be the operating system's doing.

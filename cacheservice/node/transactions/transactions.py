@@ -44,11 +44,13 @@ class Transactions:
         room: int,
         observer: CommitObserver,
         max_keys: int,
+        is_final: bool,
     ) -> tuple[Result, list[Change]]:
         """Returns the result and the changes to commit. If it raises, nothing has changed.
 
         Raises Postponed if the transaction has to wait, and AnswerTooLarge if it needs more than `room`
         bytes, or a script more than `max_keys` keys. `refusal` is the present `Ownership.refusal`.
+        `is_final` says that no other attempt of the transaction is on its way, or will follow.
         """
         if refusal is not None and (operation.writes or self._ownership.has_too_few_members):
             raise refusal
@@ -59,10 +61,10 @@ class Transactions:
             is_behind = bool(self.queued) and any(key in self.queued for key in operation.writes)
             if is_behind or self.time_share.wait_ms(operation.key, began) > 0:
                 raise postponed()
-        replaced: set[str] = set()
-        is_listed = self._forked.is_listing and bool(operation.writes)
+        replaced: set[str] | None = None
         run: Run = operation.run
-        if is_listed:
+        if self._forked.is_listing and operation.writes:
+            replaced = set()
             run = partial(self._run_listed, operation, replaced)
         placeholder = ""
         if operation.undeclared_keys is None:
@@ -84,10 +86,11 @@ class Transactions:
                 max_keys,
                 self.on_script_error,
                 self.before_page,
+                is_final,
             )
         finally:
             self.time_share.record(operation.key, began, self._clock.now_ms())
-        if is_listed:
+        if replaced is not None:
             self._forked.mark_transaction(operation, changes, replaced)
         for change in changes:
             if change.key in operation.writes and change.key != placeholder:
