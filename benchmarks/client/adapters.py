@@ -2,7 +2,7 @@
 
     python -m benchmarks adapters [--threads 1 32] [--only get session] [--nodes 1]
 
-Prints tables like those of `operations`. Values are small dictionaries, which both backends pickle. Reads
+A ratio is our rate divided by the other's. Values are small dictionaries, which both backends pickle. Reads
 hit, get_many reads 20 keys, and add finds its key absent. A session is loaded, changed and saved.
 """
 
