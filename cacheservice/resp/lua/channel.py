@@ -60,5 +60,8 @@ class Channel:
             elif head == b"USED":
                 lua_seconds = max(lua_seconds, int(message[0]) / 1e9)
                 self.send(time_left(lua_seconds))
+            elif failure is not None:
+                self.send(failure)
+                return self.receive()
             else:
                 return [head, *message]

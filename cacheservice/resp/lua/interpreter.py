@@ -15,8 +15,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -85,11 +84,12 @@ class Interpreter:
         account: str = "",
     ) -> bytes:
         """Returns the result in RESP `version`; only compiles if `keys` is None. Raises Error."""
-        with self._lock, _without_collections():
+        with self._lock:
             if (self._repaid_at.get(account, 0.0) - self._timer()) * SLOW_SHARE > BURST_SCRIPTS * CPU_SECONDS:
                 raise Error(_BUSY)
-            began, script_seconds = time.thread_time(), 0.0
+            began, script_seconds, was_collecting = time.thread_time(), 0.0, gc.isenabled()
             try:
+                gc.disable()  # The collector's pause would count as the script's time.
                 outcome, text, nanoseconds = self._converse(
                     (CPU_SECONDS, source, keys, arguments, version), call
                 )
@@ -100,6 +100,8 @@ class Interpreter:
                 self._end_burst(account)
                 raise
             finally:
+                if was_collecting:
+                    gc.enable()
                 self.used_seconds += script_seconds
                 self._charge(account, script_seconds + time.thread_time() - began - FAST_SECONDS)
         if outcome != b"RETURN":
@@ -157,18 +159,6 @@ def lupa_folder() -> Path | None:
     """Returns the folder from which the package lupa is imported, if it is installed."""
     lupa = find_spec("lupa")
     return None if lupa is None or lupa.origin is None else Path(lupa.origin).parents[1]
-
-
-@contextmanager
-def _without_collections() -> Iterator[None]:
-    """Postpones Python's garbage collector, whose pause would count as the script's time."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 def outcome_of(error: Error) -> str:

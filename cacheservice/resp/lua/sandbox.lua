@@ -6,7 +6,7 @@ local GARBAGE_KIB = 4096
 -- Larger commands are encoded in Python, so that their copies take none of the script's memory.
 local MAX_SHORT_ARGUMENTS, MAX_SHORT_BYTES = 16, 512
 local MAX_QUEUED, MAX_REMEMBERED = 64, 128
--- The first commands of a run are not queued, so that a short script is never analysed.
+-- A script's first commands are not queued, so that one that is short and runs once is never analysed.
 local UNQUEUED = 16
 local NO_MEMORY = "not enough memory, or too many arguments"
 
@@ -92,10 +92,12 @@ local function are_valid(...)
 end
 
 -- A round trip to the node costs more than most commands. So a redis.call whose reply is discarded is queued, and
--- travels with the next command. The script cannot tell: if the command fails, the node runs no later one, and the
--- run ends with its error and line. That requires that the script cannot catch errors, so pcall ends the queueing.
-local queue, queued, may_queue, failure, failed_line
+-- travels with the next command or the result. The script cannot tell: if the command fails, the node runs no later
+-- one, and the run ends with its error and line. That requires that the script cannot catch errors, so pcall ends
+-- the queueing.
+local queue, queued, may_queue
 local script, calls, version
+local earlier_calls = setmetatable({}, {__mode = "k"})
 
 local statements = setmetatable({}, {
   __mode = "k",
@@ -111,10 +113,7 @@ local function send(encoded, ...)
   if queued > 0 then encoded, queued = concat(queue, "", 1, queued) .. encoded, 0 end
   local returned, reply, line = pcall(call_node, encoded, ...)
   if not returned then error(NO_MEMORY, 0) end
-  if line then
-    failure, failed_line = reply, line
-    error(failure, 0)
-  end
+  if line then error(reply, 0) end
   return reply == true and {ok = "OK"} or reply
 end
 
@@ -218,21 +217,21 @@ local function compile(source)
   return problem
 end
 
--- Returns whether the compiled script succeeded, its result or error text, and the line of the error.
+-- Returns whether the compiled script succeeded, its result or error text, the line of the error, and the queue.
 local function run(source, keys, arguments, seed)
   local environment = {KEYS = keys, ARGV = arguments}
   environment._G = environment
-  script, calls, version, line = compiled[source], 0, 2, nil
-  queue, queued, may_queue, failure = {}, 0, true, nil
+  script, calls, version, line = compiled[source], earlier_calls[compiled[source]] or 0, 2, nil
+  queue, queued, may_queue = {}, 0, true
   bulks, remembered = setmetatable({}, encoding), 0
   math.randomseed(seed)
   local succeeded, result = xpcall(setfenv(script, setmetatable(environment, protection)), describe)
-  local is_sent = pcall(end_queueing)
+  local is_joined, unsent = pcall(concat, queue, "", 1, queued)
+  earlier_calls[script] = calls
   script, queue, bulks = nil, nil, nil -- They hold memory that the next script may need.
-  if failure then return false, failure, failed_line end
-  if not is_sent then return false, "ERR not enough memory", nil end
+  if not is_joined then return false, "ERR not enough memory", nil, "" end
   if not succeeded and result == "not enough memory" then result = "ERR not enough memory" end
-  return succeeded, result, line
+  return succeeded, result, line, unsent
 end
 
 return compile, run, globals.cjson.null

@@ -7,7 +7,8 @@ therefore sends RESP arrays. Their first element is one of these:
 - The script's line and the version as one number, before a queued command (see sandbox.lua). The node sends
   nothing. If it fails, the node runs no more commands, and each later reply is a tuple of the error and line.
 - USED, before the script's CPU time so far. The node sends the time that is left.
-- RETURN or FAIL, before the result and the CPU time.
+- RETURN or FAIL, before the result and the CPU time. If a queued command has failed, the node sends that
+  tuple once more, and gets the FAIL for it.
 """
 
 from __future__ import annotations
@@ -83,16 +84,20 @@ class Worker:
 
     def serve(self) -> None:
         """Runs scripts until the node closes the socket, or SIGPROF ends the process at the time limit."""
-        message = [b"READY"]
+        messages, source = _array([b"READY"]), b""
         while True:
-            seconds, *request = self._exchange(_array(message))
+            request = self._exchange(messages)
+            if len(request) == 2:
+                messages = _array([b"FAIL", _failure(source, *request), self._used()])
+                continue
+            seconds, source, keys, arguments, version = request
             self._began, self._report_at = time.thread_time_ns(), time.perf_counter() + REPORT_SECONDS
             signal.setitimer(signal.ITIMER_PROF, seconds)
             try:
-                outcome, text = self._evaluate(*request)
+                queue, outcome, text = self._evaluate(source, keys, arguments, version)
             except MemoryError, LuaMemoryError:
-                outcome, text = b"FAIL", b"ERR not enough memory"
-            message = [outcome, text, self._used()]
+                queue, outcome, text = b"", b"FAIL", b"ERR not enough memory"
+            messages = b"%b*3\r\n%b%b%b" % (queue, _bulk(outcome), _bulk(text), _bulk(self._used()))
 
     def _used(self) -> bytes:
         return b"%d" % (time.thread_time_ns() - self._began)
@@ -117,18 +122,18 @@ class Worker:
 
     def _evaluate(
         self, source: bytes, keys: list[bytes] | None, arguments: list[bytes], version: int
-    ) -> tuple[bytes, bytes]:
+    ) -> tuple[bytes, bytes, bytes]:
+        """Returns the commands that are still queued, RETURN or FAIL, and the result."""
         if problem := self._compile(source):
-            return b"FAIL", b"ERR Error compiling script (new function): " + problem[:MAX_ERROR_BYTES]
+            return b"", b"FAIL", b"ERR Error compiling script (new function): " + problem[:MAX_ERROR_BYTES]
         if keys is None:
-            return b"RETURN", b""
+            return b"", b"RETURN", b""
         seed = int.from_bytes(os.urandom(4), signed=True)
-        succeeded, result, line = self._run(source, self._to_lua(keys), self._to_lua(arguments), seed)
+        table = self._lua.table_from
+        succeeded, result, line, queue = self._run(source, table(keys), table(arguments), seed)
         if succeeded:
-            return b"RETURN", _to_resp(result, version, 0)
-        sha = hashlib.sha1(source).hexdigest().encode()
-        place = b", on @user_script:%d." % line if line else b""
-        return b"FAIL", b"%b script: %b%b" % (result[:MAX_ERROR_BYTES], sha, place)
+            return queue, b"RETURN", _to_resp(result, version, 0)
+        return queue, b"FAIL", _failure(source, result, line)
 
     def _call(self, encoded: bytes, *unencoded: Any) -> Any:
         """Sends messages, of which the last is a command that has a reply.
@@ -209,6 +214,12 @@ class Worker:
                 raise ValueError("table index is nil or NaN")
             table[key] = self._from_msgpack(source)
         return table
+
+
+def _failure(source: bytes, error: bytes, line: int | None) -> bytes:
+    sha = hashlib.sha1(source).hexdigest().encode()
+    place = b", on @user_script:%d." % line if line else b""
+    return b"%b script: %b%b" % (error[:MAX_ERROR_BYTES], sha, place)
 
 
 def _instructions(source: io.BytesIO) -> list[tuple[int, int]]:

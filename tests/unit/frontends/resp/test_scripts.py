@@ -126,6 +126,17 @@ async def test_a_long_script_ends_at_its_first_failed_command(redis: RedisClient
         assert await redis("GET k") is None
 
 
+async def test_a_short_script_has_the_same_outcome_however_often_it_has_run(redis):
+    script = "redis.call('incr', KEYS[1])\nredis.call(ARGV[1], KEYS[1])\nreturn ARGV[1]"
+    errors = set()
+    for run in range(1, 21):
+        assert await redis(["EVAL", script, "1", "k", "incr"]) == b"incr"
+        errors.add(await redis(["EVAL", script, "1", "k", "lpop"]))
+        assert await redis("GET k") == b"%d" % (2 * run)
+    [error] = errors
+    assert (error[:9], error[-15:]) == ("WRONGTYPE", "@user_script:2.")
+
+
 async def test_a_script_with_undeclared_keys_writes_and_publishes_once(cluster: RedisCluster) -> None:
     redis, subscriber = await cluster.connect(), await cluster.connect()
     await subscriber("SUBSCRIBE news")
