@@ -74,8 +74,8 @@ class Request:
     def size(self) -> int:
         """Returns the approximate size in a message, in bytes."""
         if not self._size:
-            self._size = sum([len(arg) + 8 for args in self.commands for arg in args])
-            self._size += sum(map(len, self.watched))
+            self._size = sum(len(arg) + 8 for args in self.commands for arg in args)
+            self._size += sum(len(key) for key in self.watched)
         return self._size
 
     def run(self, keyspace: Keyspace) -> list[bytes]:

@@ -50,6 +50,7 @@ from cacheservice.node.operations import (
     WriteCollection,
 )
 from cacheservice.peer.v1 import peer_pb2
+from cacheservice.resp.transaction import Request as TransactionRequest
 from cacheservice.server.codecs import collections
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.flat import (
@@ -272,8 +273,9 @@ def fill_operation_result(message: peer_pb2.OperationResult | driver_pb2.KeyResu
         message.release.CopyFrom(release(result))
     elif isinstance(result, TransactionResult):
         assert isinstance(message, peer_pb2.OperationResult)
-        message.transaction.SetInParent()
-        message.transaction.response.extend(result.response)
+        transaction = message.transaction
+        transaction.SetInParent()
+        transaction.response.extend(result.response)
     elif isinstance(result, RenewResult):
         message.renewed = result.renewed
     elif isinstance(result, RevokeResult):
@@ -320,8 +322,10 @@ def fill_operation(message: peer_pb2.Operation, operation: Operation) -> None:
     elif isinstance(operation, Transaction):
         transaction = message.transaction
         _fill_without_commands(transaction, operation)
-        for args in operation.request.commands:
-            transaction.commands.add(arguments=args)
+        sent: TransactionRequest = operation.request
+        commands = transaction.commands
+        for args in sent.commands:
+            commands.add().arguments.extend(args)
     elif isinstance(operation, Touch):
         message.touch.key, message.touch.ttl_seconds = operation.key, operation.ttl_ms / 1_000
     elif isinstance(operation, Increment):
@@ -462,9 +466,12 @@ def _fill_release_request(request: driver_pb2.ReleaseLeaseRequest, operation: Re
 
 
 def _fill_without_commands(request: peer_pb2.Transaction, operation: Transaction) -> None:
-    sent = operation.request
-    request.protocol_version, request.database = sent.version, sent.database
-    request.is_pipeline = sent.is_pipeline
+    sent: TransactionRequest = operation.request
+    request.protocol_version = sent.version
+    if sent.database:
+        request.database = sent.database
+    if sent.is_pipeline:
+        request.is_pipeline = True
     for watched, version in sent.watched.items():
         request.watched.add(key=watched, state=version)
     if operation.undeclared_keys is not None:

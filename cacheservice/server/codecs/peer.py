@@ -126,7 +126,7 @@ def result_from_proto(result: peer_pb2.OperationResult) -> Result:
     if kind == "collection":
         return collections.result_from_proto(result.collection)
     if kind == "transaction":
-        return TransactionResult(list(result.transaction.response))
+        return TransactionResult(columns.listed(result.transaction.response))
     return from_status(result.error) if kind == "error" else decode.key_result(kind, result)
 
 
@@ -170,8 +170,8 @@ def operation_from_proto(request: peer_pb2.Operation | driver_pb2.KeyOperation, 
 
 
 def _transaction(request: peer_pb2.Transaction, bounds: Bounds) -> Transaction:
-    commands = [list(command.arguments) or [b""] for command in request.commands]
-    watched = {decode.key_(each.key): each.state for each in request.watched}
+    commands = [columns.listed(command.arguments) or [b""] for command in columns.listed(request.commands)]
+    watched = {decode.key_(each.key): each.state for each in columns.listed(request.watched)}
     try:
         if not bounds.allows_scripts and any(args[0].lower() in SCRIPT_COMMANDS for args in commands):
             raise Error(DISABLED)
