@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from cacheservice.frontends.grpc.unary import caller_of
-from cacheservice.rpc.server import Context, time_left_ms
+from cacheservice.rpc.server import Context, PendingResponse, time_left_ms
 from cacheservice.server.codecs import topics as codec
-from cacheservice.server.gateway import Gateway, resolve
+from cacheservice.server.gateway import Deferred, Gateway
 from cacheservice.v1 import topics_pb2 as pb
 
 
@@ -15,11 +15,12 @@ class TopicServicer:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
 
-    async def Publish(self, request: pb.PublishRequest, context: Context) -> pb.PublishResponse:
+    def Publish(self, request: pb.PublishRequest, context: Context) -> pb.PublishResponse | PendingResponse:
         topic, value = codec.message(request)
-        caller = caller_of(self._gateway, context)
-        subscribers = await resolve(self._gateway.publish(caller, topic, value, time_left_ms(context)))
-        return pb.PublishResponse(subscribers=subscribers)
+        sent = self._gateway.publish(caller_of(self._gateway, context), topic, value, time_left_ms(context))
+        if isinstance(sent, Deferred):
+            return PendingResponse(sent.work, lambda: pb.PublishResponse(subscribers=sent.result()))
+        return pb.PublishResponse(subscribers=sent)
 
     async def Subscribe(self, request: pb.SubscribeRequest, context: Context) -> None:
         await self._gateway.subscribe(caller_of(self._gateway, context), request, context.write)
