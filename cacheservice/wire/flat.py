@@ -493,6 +493,13 @@ def write_set_response(outcome: int, version: int, replicas: int, reason: int) -
     return out.getvalue()
 
 
+def write_delete_response(outcome: int, version: int) -> bytes:
+    out = BytesWriter()
+    _write_varint(out, 0x08, outcome)
+    _write_varint(out, 0x10, version)
+    return out.getvalue()
+
+
 def _write_varint(out: BytesWriter, tag: int, number: int) -> None:
     if number:
         out.append(tag)

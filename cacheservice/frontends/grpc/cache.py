@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from functools import partial
+from typing import Any
 
 from cacheservice.driver.v1 import driver_pb2
-from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.grpc.exchange import Exchange
 from cacheservice.frontends.grpc.hold import HoldStream
 from cacheservice.frontends.grpc.unary import KeyServicer, caller_of, client_of
 from cacheservice.rpc.server import Context, Pipeline, PipelineContext, time_left_ms
-from cacheservice.server.codecs import decode, encode
+from cacheservice.server.codecs import batch_results, decode, encode
 from cacheservice.server.gateway import (
-    Delete,
     Gateway,
-    Get,
-    GetResult,
     InvalidationResult,
     Operation,
     RangeKind,
@@ -27,23 +24,14 @@ from cacheservice.server.gateway import (
 )
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import explain_pb2
-from cacheservice.wire.status import to_status
 
 ROWS_PER_STEP = 128
-BYTES_PER_STEP = 512 * 1024
-"""One step decodes ROWS_PER_STEP rows of a batch, or encodes BYTES_PER_STEP of its results."""
-RESULT_BYTES = BYTES_PER_STEP // ROWS_PER_STEP
-ERROR_BYTES = 8 * RESULT_BYTES
-"""Towards BYTES_PER_STEP, a result counts as RESULT_BYTES plus its value, and an error as ERROR_BYTES."""
-UNCOPIED_BYTES = 16 * 1024
-"""Size from which a batch's value bypasses protobuf, which would hold two more copies of it."""
+"""Number of rows of a batch that one step decodes."""
 MAX_PAUSED = 4
 """Number of batches that may wait for the scheduler at the same time. Further ones run without a pause.
 
 They would otherwise pile up with their results, unseen by the memory budget and by load shedding.
 """
-
-BatchResponse: TypeAlias = driver_pb2.BatchGetResponse | driver_pb2.BatchSetResponse | pb.BatchDeleteResponse
 
 
 class CacheServicer(KeyServicer):
@@ -66,12 +54,12 @@ class CacheServicer(KeyServicer):
         results = await self._execute_batch(
             "keys",
             decode.keys_with_tickets(request),
-            lambda row: Get(decode.key_(row[0]), 0, nearest, lease, row[1], request.in_loader),
+            partial(decode.get_in_batch, nearest, lease, request.in_loader),
             context,
             wait_ms,
             is_one_query=lease > 0,
         )
-        return await self._encode_batch(driver_pb2.BatchGetResponse(), results, encode.fill_get)
+        return await self._encode_batch(results)
 
     async def BatchSet(self, request: driver_pb2.BatchSetRequest, context: Context) -> Any:
         if not request.requests:
@@ -82,16 +70,14 @@ class CacheServicer(KeyServicer):
             "requests", request.requests, lambda item: decode.set_(item, self._bounds), context
         )
         self._release_invalid(request.requests, results, context)
-        return await self._encode_batch(driver_pb2.BatchSetResponse(), results, encode.fill_set)
+        return await self._encode_batch(results)
 
     async def BatchDelete(self, request: pb.BatchDeleteRequest, context: Context) -> Any:
         if not request.keys:
             return pb.BatchDeleteResponse()
         context.reserve_response(0)
-        results = await self._execute_batch(
-            "keys", request.keys, lambda key: Delete(decode.key_(key)), context
-        )
-        return await self._encode_batch(pb.BatchDeleteResponse(), results, encode.fill_delete)
+        results = await self._execute_batch("keys", request.keys, decode.delete_in_batch, context)
+        return await self._encode_batch(results)
 
     def Exchange(self, context: PipelineContext) -> Pipeline:
         return self._exchange.open(context)
@@ -149,33 +135,13 @@ class CacheServicer(KeyServicer):
         caller = caller_of(self._gateway, context)
         return await resolve(self._gateway.explain(caller, request, time_left_ms(context)))
 
-    async def _encode_batch(
-        self, response: BatchResponse, results: Sequence[Result], fill: Callable[[Any, Any], None]
-    ) -> Any:
-        """Encodes the results into `response`, in steps of BYTES_PER_STEP.
-
-        Passing finished results to the response's constructor would copy each of them twice.
-        """
+    async def _encode_batch(self, results: list[Result]) -> Any:
         parts: encode.SerializedParts = []
-        size = 0
-        for result in results:
-            if size >= BYTES_PER_STEP:
-                size = 0
-                await self._pause()
-            if isinstance(result, GetResult) and len(result.value) >= UNCOPIED_BYTES:
-                # Protobuf parses concatenated messages as one, so a large value need not be copied.
-                parts += [response.SerializeToString(), *encode.get_result_in_parts(result)]
-                response = type(response)()
-                size += RESULT_BYTES
-                continue
-            row = response.results.add()
-            if isinstance(result, CacheServiceError):
-                row.error.CopyFrom(to_status(result))
-                size += ERROR_BYTES
-            else:
-                fill(row.response, result)
-                size += RESULT_BYTES + (len(result.value) if isinstance(result, GetResult) else 0)
-        return [*parts, response.SerializeToString()] if parts else response
+        row = batch_results.add_results(parts, results, 0)
+        while row < len(results):
+            await self._pause()
+            row = batch_results.add_results(parts, results, row)
+        return parts[0] if len(parts) == 1 else parts
 
     async def _execute_batch(
         self,

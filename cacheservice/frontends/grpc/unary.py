@@ -138,10 +138,10 @@ class KeyServicer:
     ) -> None:
         """Tries to release the leases of invalid writes, so that nobody waits for their values."""
         releases: list[Operation] = []
-        for request, result in zip(requests, results, strict=True):
-            if isinstance(result, InvalidArgument) and request.lease_token:
+        for row, result in enumerate(results):
+            if isinstance(result, InvalidArgument) and requests[row].lease_token:
                 with suppress(InvalidArgument):
-                    releases.append(decode.release_of_invalid(request, result))
+                    releases.append(decode.release_of_invalid(requests[row], result))
         if releases:
             with suppress(CacheServiceError):
                 self._gateway.execute(caller_of(self._gateway, context), releases, None)

@@ -56,6 +56,7 @@ from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.flat import (
     FlatRequest,
     hash_request,
+    write_delete_response,
     write_get_or_lease_head,
     write_get_response,
     write_set_response,
@@ -63,8 +64,6 @@ from cacheservice.wire.flat import (
 from cacheservice.wire.format import MessageWriter, tag, varint
 
 _VALUE = tag(driver_pb2.GetResponse.VALUE_FIELD_NUMBER)
-_RESPONSE = tag(driver_pb2.GetResult.RESPONSE_FIELD_NUMBER)
-_RESULTS = tag(driver_pb2.BatchGetResponse.RESULTS_FIELD_NUMBER)
 _STORED: Final[int] = pb.SET_OUTCOME_STORED
 _NOT_STORED: Final[int] = pb.SET_OUTCOME_NOT_STORED
 
@@ -79,14 +78,16 @@ def get(result: GetResult) -> driver_pb2.GetResponse:
     return response
 
 
-def get_in_parts(result: GetResult) -> driver_pb2.GetResponse | bytes | SerializedParts:
-    """Encodes a GetResponse: a usual one as bytes, and a memoryview in parts, to avoid copying it."""
+def get_in_parts(result: GetResult) -> bytes | SerializedParts:
+    """Serialises a GetResponse; in parts if the value is a memoryview, to avoid copying it."""
     value = result.value
-    if not isinstance(value, bytes):
-        return [_serialize_without_value(result), value]
+    return serialized_get(result, value) if isinstance(value, bytes) else [get_without_value(result), value]
+
+
+def serialized_get(result: GetResult, value: bytes) -> bytes:
     has_load = not (result.lease is None and result.load_failure is None and result.awaited_load is None)
     if has_load or result.ticket or result.refresh_ms or result.from_replica or result.held_bytes:
-        return get(result)
+        return get_without_value(result) + value
     return write_get_response(
         result.outcome,
         value,
@@ -108,17 +109,9 @@ def get_or_lease(result: GetResult) -> bytes | SerializedParts:
     return head + value if isinstance(value, bytes) else [head, value]
 
 
-def get_result_in_parts(result: GetResult) -> SerializedParts:
-    """Serialises one element of BatchGetResponse.results in parts, without copying the value."""
-    size = len(result.value)
-    others = _serialize_without_value(result)
-    response = _RESPONSE + varint(len(others) + size) + others
-    return [_RESULTS + varint(len(response) + size) + response, result.value]
-
-
 def forwarded_get_in_parts(result: GetResult) -> SerializedParts:
     """Serialises a response to a peer with this one result in parts, without copying the value."""
-    head = _serialize_without_value(result)
+    head = get_without_value(result)
     for field in (
         peer_pb2.OperationResult.GET_FIELD_NUMBER,
         peer_pb2.ForwardResponse.RESULTS_FIELD_NUMBER,
@@ -128,7 +121,7 @@ def forwarded_get_in_parts(result: GetResult) -> SerializedParts:
     return [head, result.value]
 
 
-def _serialize_without_value(result: GetResult) -> bytes:
+def get_without_value(result: GetResult) -> bytes:
     """Returns a serialised GetResponse with everything but the value's bytes, which come last."""
     others = driver_pb2.GetResponse()
     fill_get(others, result, with_value=False)
@@ -202,10 +195,9 @@ def fill_set(response: driver_pb2.SetResponse, result: SetResult) -> None:
         response.reason = result.reason  # type: ignore[assignment]
 
 
-def delete(result: DeleteResult) -> pb.DeleteResponse:
-    response = pb.DeleteResponse()
-    fill_delete(response, result)
-    return response
+def delete(result: DeleteResult) -> bytes:
+    """Returns the serialised DeleteResponse."""
+    return write_delete_response(result.outcome, result.version)
 
 
 def fill_delete(response: pb.DeleteResponse, result: DeleteResult) -> None:
