@@ -85,17 +85,17 @@ func (a *abandoned) add(waitForEnd func()) {
 }
 
 // wait returns once the attempts that were abandoned before it began have ended.
-func (a *abandoned) wait(ctx context.Context) error {
+func (a *abandoned) wait(limit limit) error {
 	for _, w := range a.cancelledWriters() {
-		if !await(ctx, w.returned) {
-			return fmt.Errorf("cacheservice: waiting for a cancelled write to return: %w", ctx.Err())
+		if !limit.await(w.returned) {
+			return fmt.Errorf("cacheservice: waiting for a cancelled write to return: %w", limit.err())
 		}
 	}
-	if ended := a.ended.Load(); ended != nil && !await(ctx, *ended) {
+	if ended := a.ended.Load(); ended != nil && !limit.await(*ended) {
 		if a.repeats.Load() > 0 {
-			return fmt.Errorf("cacheservice: an invalidation of unknown outcome must be repeated first: %w", ctx.Err())
+			return fmt.Errorf("cacheservice: an invalidation of unknown outcome must be repeated first: %w", limit.err())
 		}
-		return fmt.Errorf("cacheservice: waiting for an abandoned write to end: %w", ctx.Err())
+		return fmt.Errorf("cacheservice: waiting for an abandoned write to end: %w", limit.err())
 	}
 	return nil
 }

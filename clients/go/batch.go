@@ -40,6 +40,7 @@ const (
 	getColumns
 	leasedGetColumns
 	setColumns
+	deleteColumns
 	batchKinds
 )
 
@@ -92,7 +93,8 @@ type queue struct {
 	rows    int             // Of the last batch, to size the next one.
 }
 
-// enqueue adds an attempt of the call to a batch, and sets call.batch and call.row.
+// enqueue adds an attempt of the call to a batch, and sets call.batch and call.row. A caller that gets row 0 must
+// announce that batch, once it has added all its rows.
 func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, traced traceContext) error {
 	q, namespace := n.queueOf(call)
 	size := rowOverhead + len(call.key) + len(call.operation.GetSet().GetValue())
@@ -111,10 +113,12 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 		}
 	}
 	if b == nil || len(b.keys) == maxBatchRows || b.bytes+size > maxBatchBytes {
+		if b != nil {
+			n.dispatch(q) // It is full, so it need not wait for the rest of its caller's rows.
+		}
 		b = &batch{node: n, queue: q, kind: call.kind, nesting: call.nesting, requestID: 1 + rand.Uint64N(1<<62-maxBatchRows), done: make(chan struct{})}
 		b.keys, b.namespace = make([]string, 0, q.rows), strings.Clone(namespace)
 		q.batches = append(q.batches, b)
-		n.dispatch(q)
 	}
 	call.batch, call.row = b, len(b.keys)
 	b.keys = append(b.keys, strings.Clone(call.key))
@@ -131,6 +135,15 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 	b.bytes += size
 	q.bytes += size
 	return nil
+}
+
+// announce finds a stream for the batch, unless one has taken it. Doing so any earlier would split a call of many keys.
+func (b *batch) announce() {
+	b.queue.mutex.Lock()
+	defer b.queue.mutex.Unlock()
+	if slices.Contains(b.queue.batches, b) {
+		b.node.dispatch(b.queue)
+	}
 }
 
 // dispatch wakes or starts a stream for a batch, unless too many are busy. It needs the queue's mutex.
@@ -159,10 +172,13 @@ func (q *queue) take(life context.Context, wake chan struct{}) *batch {
 			return nil
 		}
 		q.idle = append(q.idle, wake)
+		hasCompany := q.rows > 1
 		q.mutex.Unlock()
 		select {
 		case <-wake:
-			runtime.Gosched() // Callers that are ready to run join the batch.
+			if hasCompany {
+				runtime.Gosched() // Callers that are ready to run join the batch.
+			}
 		case <-life.Done():
 		}
 		q.mutex.Lock()
@@ -376,6 +392,8 @@ func (b *batch) request(expires time.Time, clock clock) *driver.ExchangeRequest 
 			columns.TtlMs = append(columns.TtlMs, milliseconds(operation.GetSet().TtlSeconds))
 		}
 		request.Batch = &driver.ExchangeRequest_Set{Set: columns}
+	case deleteColumns:
+		request.Batch = &driver.ExchangeRequest_Delete{Delete: &driver.DeleteColumns{Keys: b.keys}}
 	case operations:
 		request.Batch = &driver.ExchangeRequest_Operations{Operations: &driver.KeyOperations{Operations: b.operations}}
 	default:
@@ -396,6 +414,8 @@ func (b *batch) settle(response *driver.ExchangeResponse) {
 		rows = min(len(response.GetGet().GetOutcomes()), len(response.GetGet().GetValues()))
 	case setColumns:
 		rows = len(response.GetSet().GetVersions())
+	case deleteColumns:
+		rows = len(response.GetDelete().GetOutcomes())
 	case operations:
 		rows = len(response.GetOperations().GetResults())
 	default:

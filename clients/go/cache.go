@@ -156,14 +156,14 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 		}
 		return nil
 	}
-	calls := make([]*call, 0, len(keys)-len(copies))
+	calls, inLoader := make([]*call, 0, len(keys)-len(copies)), isInLoader(ctx)
 	for _, key := range keys {
 		if held := copies[key]; held != nil {
 			if value, err := c.decodeCopy(held); collect(key, value, err) == nil {
 				continue
 			}
 		}
-		calls = append(calls, &call{key: key, kind: getColumns, nesting: nesting{inLoader: isInLoader(ctx)}})
+		calls = append(calls, &call{key: key, kind: getColumns, nesting: nesting{inLoader: inLoader}})
 	}
 	if len(calls) == 0 {
 		return values, nil
@@ -203,10 +203,10 @@ func (c Cache[T]) DeleteMany(ctx context.Context, keys ...string) (deleted int, 
 	}
 	calls := make([]*call, len(keys))
 	for i, key := range keys {
-		calls[i] = deleteCall(key, nil)
+		calls[i] = deleteCall(key, nil, byApplication)
 	}
 	err = c.executeMany(ctx, scope, calls, func(deletion *call) {
-		if deletion.result().GetDelete().GetOutcome() == pb.DeleteOutcome_DELETE_OUTCOME_DELETED {
+		if deletion.hasDeleted() {
 			deleted++
 		}
 	})

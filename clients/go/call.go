@@ -69,19 +69,14 @@ func backoff(attempt int) time.Duration {
 
 // execute runs the calls concurrently, each until it has a result or an error, and returns the first error.
 func (c *cluster) execute(ctx context.Context, calls ...*call) error {
-	began, caller := time.Now(), ctx
-	deadline, ok := ctx.Deadline()
-	if !ok || deadline.Sub(began) > c.timeout {
-		var cancel context.CancelFunc
-		deadline = began.Add(c.timeout)
-		ctx, cancel = context.WithDeadline(ctx, deadline)
-		defer cancel()
-	}
+	began := time.Now()
+	limit := c.limits.of(ctx, began, c.timeout)
+	deadline := limit.deadline
 	outage := c.outageError()
 	var heldBack error
 	if outage == nil && slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.renewal }) {
-		heldBack = c.abandoned.wait(ctx)
-		defer c.abandoned.leave(c.abandoned.enter(caller))
+		heldBack = c.abandoned.wait(limit)
+		defer c.abandoned.leave(c.abandoned.enter(ctx))
 	}
 	for _, call := range calls {
 		if call.err = cmp.Or(checkText("key", call.key, maxKeyBytes), outage); call.err == nil && call.attempt != nil {
@@ -92,30 +87,36 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		}
 	}
 	traced := traceContextOf(ctx)
-	for round, now := 0, time.Now(); c.interrupted(ctx) == nil; round, now = round+1, time.Now() {
+	for round, now := 0, time.Now(); c.interrupted(limit) == nil; round, now = round+1, time.Now() {
 		timeout := c.attemptTimeout(now.Sub(began), deadline.Sub(now))
+		begun := make([]*batch, 0, 4)
 		for _, call := range calls {
 			if !call.finished && !call.isPaused(now, deadline) {
 				if err := c.pick(call.key, call.tried).enqueue(call, timeout, deadline, traced); err != nil {
 					call.err = err
+				} else if call.row == 0 {
+					begun = append(begun, call.batch)
 				}
 			}
 		}
+		for _, b := range begun {
+			b.announce()
+		}
 		finished := true
 		for _, call := range calls {
-			if !call.finished && call.batch != nil && await(ctx, call.batch.done) {
+			if !call.finished && call.batch != nil && limit.await(call.batch.done) {
 				c.evaluate(call, now)
 			}
 			finished = finished && call.finished
 		}
-		if finished || !sleep(ctx, backoff(round)) {
+		if finished || !limit.sleep(backoff(round)) {
 			break
 		}
 	}
 	var first error
 	for _, call := range calls {
 		if !call.finished || call.err != nil {
-			c.giveUp(call, c.interrupted(ctx))
+			c.giveUp(call, c.interrupted(limit))
 		}
 		if call.attempt != nil {
 			c.loads.forget(call.key)
@@ -130,11 +131,11 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 	return first
 }
 
-func (c *cluster) interrupted(ctx context.Context) error {
+func (c *cluster) interrupted(limit limit) error {
 	if c.life.Err() != nil {
 		return ErrClosed
 	}
-	return ctx.Err()
+	return limit.err()
 }
 
 // evaluate finishes a call whose batch is done, or prepares its next attempt.
@@ -223,7 +224,7 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 		return err
 	}
 	var err, reason error
-	for tried := []*node(nil); c.interrupted(ctx) == nil; sleep(ctx, backoff(len(tried))) {
+	for tried := []*node(nil); c.interrupted(limit{caller: ctx}) == nil; sleep(ctx, backoff(len(tried))) {
 		n := c.pick(key, tried)
 		attempt, cancel := context.WithTimeout(n.outgoing(ctx), wait+c.attemptTimeout(time.Since(began), time.Until(deadline)))
 		failure := rpc(attempt, n)
@@ -232,7 +233,7 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 			return nil
 		}
 		n.observeError(ctx, failure)
-		if c.interrupted(ctx) != nil {
+		if c.interrupted(limit{caller: ctx}) != nil {
 			break
 		}
 		if err, tried = fromStatus(status.Convert(failure)), append(tried, n); !isTransient(err) || c.isDown() {
@@ -240,7 +241,7 @@ func (c *cluster) unary(ctx context.Context, key string, wait time.Duration, rpc
 		}
 		reason = lastReason(reason, err)
 	}
-	return withLastError(c.interrupted(ctx), cmp.Or(reason, err))
+	return withLastError(c.interrupted(limit{caller: ctx}), cmp.Or(reason, err))
 }
 
 // lastReason returns the later error if a node gave it as its reason. A timeout says less than what came before it.
@@ -259,19 +260,7 @@ func withLastError(interruption, last error) error {
 }
 
 // await returns false if ctx ends before done is closed.
-func await(ctx context.Context, done <-chan struct{}) bool {
-	select {
-	case <-done:
-		return true
-	case <-ctx.Done():
-	}
-	select {
-	case <-done:
-		return true
-	default:
-		return false
-	}
-}
+func await(ctx context.Context, done <-chan struct{}) bool { return limit{caller: ctx}.await(done) }
 
 // atRow returns the element of a sparse column, or nil.
 func atRow[T interface{ GetIndex() uint32 }](column []T, row int) (none T) {

@@ -40,6 +40,7 @@ type cluster struct {
 	view         atomic.Pointer[view]
 	outdated     chan *node // Requests a new topology from this node.
 	shareAskedAt atomic.Pointer[time.Time]
+	limits       limits
 	abandoned    abandoned
 	repeats      sync.Map // By pattern, a function that waits for the running repeat.
 	loads        *loads
@@ -394,10 +395,4 @@ func (n *node) observeError(ctx context.Context, err error) {
 }
 
 // sleep returns false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
-}
+func sleep(ctx context.Context, d time.Duration) bool { return limit{caller: ctx}.sleep(d) }

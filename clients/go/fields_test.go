@@ -61,6 +61,8 @@ func sent(operation *driver.KeyOperation, rows int) *driver.ExchangeRequest {
 	b := batch{keys: make([]string, rows), operations: slices.Repeat([]*driver.KeyOperation{operation}, rows)}
 	if set := operation.GetSet(); set != nil {
 		b.kind = setCall(set).kind
+	} else if r := operation.GetDelete(); r != nil {
+		b.kind = deleteCall(r.Key, r.IfVersion, r.Cause).kind
 	}
 	return b.request(time.Time{}, clock{})
 }

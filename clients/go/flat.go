@@ -33,10 +33,12 @@ func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *driver.FlatRequest
 	case getColumns:
 		f.kind = driver.FlatKind_FLAT_KIND_GET
 	case leasedGetColumns:
-		f.kind = driver.FlatKind_FLAT_KIND_GET_OR_LEASE
+		f.kind, f.first = driver.FlatKind_FLAT_KIND_GET_OR_LEASE, 1 // A miss with a lease is flat too.
 	case setColumns:
 		set := b.operations[0].GetSet()
 		f.kind, f.value, f.ttlMs = driver.FlatKind_FLAT_KIND_SET, set.Value, milliseconds(set.TtlSeconds)
+	case deleteColumns:
+		f.kind = driver.FlatKind_FLAT_KIND_DELETE
 	case operations:
 		if !f.setOperation(b.operations[0]) {
 			return nil
@@ -67,11 +69,6 @@ func (f *flatRequest) setOperation(operation *driver.KeyOperation) bool {
 		}
 		f.kind, f.value = driver.FlatKind_FLAT_KIND_SET_IF_ABSENT, r.Value
 		f.ttlMs, f.first = milliseconds(r.TtlSeconds), int64(milliseconds(r.StaleSeconds))
-	case *driver.KeyOperation_Delete:
-		if o.Delete.IfVersion != nil || o.Delete.Cause != driver.DeleteCause_DELETE_CAUSE_UNSPECIFIED {
-			return f.setRPC(operation)
-		}
-		f.kind = driver.FlatKind_FLAT_KIND_DELETE
 	case *driver.KeyOperation_Touch:
 		f.kind, f.ttlMs = driver.FlatKind_FLAT_KIND_TOUCH, milliseconds(o.Touch.TtlSeconds)
 	case *driver.KeyOperation_Increment:
@@ -84,7 +81,7 @@ func (f *flatRequest) setOperation(operation *driver.KeyOperation) bool {
 		f.kind, f.ttlMs = driver.FlatKind_FLAT_KIND_RATE_LIMIT, milliseconds(r.PeriodSeconds)
 		f.first, f.second, f.third = int64(r.Limit), int64(r.GetBurst()), int64(r.GetCost())
 		return f.ttlMs > 0 // Otherwise the node's error would name ttl_ms, not the period.
-	case *driver.KeyOperation_Get, *driver.KeyOperation_Release:
+	case *driver.KeyOperation_Get, *driver.KeyOperation_Delete, *driver.KeyOperation_Release:
 		return f.setRPC(operation)
 	default:
 		return false
@@ -104,15 +101,24 @@ func (f *flatRequest) setRPC(operation *driver.KeyOperation) bool {
 func (b *batch) unflatten(request *driver.FlatRequest, response *driver.ExchangeResponse) error {
 	r := response.GetFlat()
 	if r == nil {
+		if results := response.GetOperations().GetResults(); b.kind == deleteColumns && len(results) == 1 {
+			response.Batch = deleted(results[0].GetDelete().GetOutcome())
+		}
 		return nil
 	}
 	response.RingEpoch, response.ClockMs = r.GetRingEpoch(), r.GetClockMs()
 	switch b.kind {
 	case getColumns, leasedGetColumns:
 		columns := &driver.GetResultColumns{Outcomes: []pb.GetOutcome{pb.GetOutcome(r.GetOutcome())}, Values: [][]byte{r.Value}}
+		if columns.Outcomes[0] == pb.GetOutcome_GET_OUTCOME_MISS && len(r.Value) > 0 {
+			columns.Leases = []*driver.LeaseAt{{Token: r.Value, LeaseMs: uint32(r.GetFirst()), RecentlyChanged: r.GetSecond() == 1}}
+			columns.Tickets, columns.Values[0] = []*driver.TicketAt{{Ticket: r.GetVersion()}}, nil
+		}
 		response.Batch = &driver.ExchangeResponse_Get{Get: columns}
 	case setColumns:
 		response.Batch = &driver.ExchangeResponse_Set{Set: &driver.SetResultColumns{Versions: []uint64{r.GetVersion()}}}
+	case deleteColumns:
+		response.Batch = deleted(pb.DeleteOutcome(r.GetOutcome()))
 	case operations:
 		result, err := flatResult(request.GetKind(), b.operations[0], r)
 		response.Batch = &driver.ExchangeResponse_Operations{Operations: &driver.KeyResults{Results: []*driver.KeyResult{result}}}
@@ -123,13 +129,15 @@ func (b *batch) unflatten(request *driver.FlatRequest, response *driver.Exchange
 	return nil
 }
 
+func deleted(outcome pb.DeleteOutcome) *driver.ExchangeResponse_Delete {
+	return &driver.ExchangeResponse_Delete{Delete: &driver.DeleteResultColumns{Outcomes: []pb.DeleteOutcome{outcome}}}
+}
+
 func flatResult(kind driver.FlatKind, operation *driver.KeyOperation, r *driver.FlatResponse) (*driver.KeyResult, error) {
 	result, outcome, version := &driver.KeyResult{}, r.GetOutcome(), r.GetVersion()
 	switch kind {
 	case driver.FlatKind_FLAT_KIND_SET_IF_ABSENT:
 		result.Result = &driver.KeyResult_Set{Set: &driver.SetResponse{Outcome: pb.SetOutcome(outcome), Version: version}}
-	case driver.FlatKind_FLAT_KIND_DELETE:
-		result.Result = &driver.KeyResult_Delete{Delete: &pb.DeleteResponse{Outcome: pb.DeleteOutcome(outcome), Version: version}}
 	case driver.FlatKind_FLAT_KIND_TOUCH:
 		result.Result = &driver.KeyResult_Touch{Touch: &pb.TouchResponse{Outcome: pb.TouchOutcome(outcome), Version: version}}
 	case driver.FlatKind_FLAT_KIND_INCREMENT:

@@ -118,3 +118,17 @@ func TestLockKeepsItsExactTTLWhenAlone(t *testing.T) {
 		f.equal(request.ExactTtl, true)
 	})
 }
+
+func TestManyKeysOfOneCallAreOneColumn(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		keys := make([]string, 1_000)
+		for i := range keys {
+			keys[i] = fmt.Sprint(f.key, i)
+		}
+		must(f.client.Set(f.ctx, keys[7], []byte("a")))
+		f.equal(len(must(f.client.GetMany(f.ctx, keys...))), 1)
+		f.equal(n.last.Load().GetGet().GetKeys(), keys)
+		f.equal(must(f.client.DeleteMany(f.ctx, keys...)), 1)
+		f.equal(n.last.Load().GetDelete().GetKeys(), keys)
+	})
+}

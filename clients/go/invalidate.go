@@ -73,7 +73,7 @@ func (c *cluster) invalidate(caller context.Context, p pattern, rpc invalidation
 			return 0, err
 		}
 	}
-	if err := c.abandoned.wait(ctx); err != nil {
+	if err := c.abandoned.wait(limit{caller: ctx}); err != nil {
 		return 0, err
 	}
 	defer c.abandoned.leave(c.abandoned.enter(caller))

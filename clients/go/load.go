@@ -333,11 +333,14 @@ func (l load) read(ctx context.Context) (reading, error) {
 
 // execute gives a read the time patience, or the client's whole timeout if its node is only overloaded.
 func (l load) execute(caller context.Context, patience time.Duration, read *call) error {
+	if patience >= l.cluster.timeout {
+		return l.cluster.execute(caller, read)
+	}
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(caller, patience)
 	defer cancel()
 	err := l.cluster.execute(ctx, read)
-	if patience >= l.cluster.timeout || !errors.Is(err, ErrOverloaded) {
+	if !errors.Is(err, ErrOverloaded) {
 		return err
 	}
 	ctx, cancel = context.WithDeadline(caller, began.Add(l.cluster.timeout))

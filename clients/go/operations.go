@@ -80,28 +80,39 @@ func (c *cluster) set(ctx context.Context, request *driver.SetRequest) (uint64, 
 func (c *cluster) discardOutdated(ctx context.Context, write *call) {
 	isLarge := len(write.operation.GetSet().GetValue()) > maxBatchBytes
 	if isLarge && !write.once && isTooLarge(write.err) && !errors.Is(write.err, ErrInvalidArgument) {
-		call := deleteCall(write.key, nil)
-		call.operation.GetDelete().Cause = driver.DeleteCause_DELETE_CAUSE_TOO_LARGE
-		c.execute(ctx, call)
+		c.execute(ctx, deleteCall(write.key, nil, driver.DeleteCause_DELETE_CAUSE_TOO_LARGE))
 	}
 }
 
-func deleteCall(key string, version *uint64) *call {
-	request := &driver.DeleteRequest{Key: strings.Clone(key), IfVersion: version}
+const byApplication = driver.DeleteCause_DELETE_CAUSE_UNSPECIFIED
+
+func deleteCall(key string, version *uint64, cause driver.DeleteCause) *call {
+	request := &driver.DeleteRequest{Key: strings.Clone(key), IfVersion: version, Cause: cause}
 	operation := &driver.KeyOperation{Operation: &driver.KeyOperation_Delete{Delete: request}}
-	return &call{key: key, operation: operation, attempt: &request.Attempt, once: version != nil}
+	c := &call{key: key, operation: operation, attempt: &request.Attempt, once: version != nil}
+	if version == nil && cause == byApplication {
+		c.kind = deleteColumns
+	}
+	return c
+}
+
+// hasDeleted returns the result of a deleteCall that has been executed.
+func (c *call) hasDeleted() bool {
+	if c.kind == deleteColumns {
+		return c.batch.response.GetDelete().Outcomes[c.row] == pb.DeleteOutcome_DELETE_OUTCOME_DELETED
+	}
+	return c.result().GetDelete().GetOutcome() == pb.DeleteOutcome_DELETE_OUTCOME_DELETED
 }
 
 func (c *cluster) delete(ctx context.Context, key string, version *uint64) (bool, error) {
-	result, err := c.run(ctx, deleteCall(key, version))
-	return result.GetDelete().GetOutcome() == pb.DeleteOutcome_DELETE_OUTCOME_DELETED, err
+	call := deleteCall(key, version, byApplication)
+	err := c.execute(ctx, call)
+	return err == nil && call.hasDeleted(), err
 }
 
 // discard makes a deletion that the application has not asked for.
 func (c *cluster) discard(ctx context.Context, key string, version uint64, cause driver.DeleteCause) error {
-	call := deleteCall(key, &version)
-	call.operation.GetDelete().Cause = cause
-	return c.execute(ctx, call)
+	return c.execute(ctx, deleteCall(key, &version, cause))
 }
 
 // release gives up a lease. If that fails, the lease expires.

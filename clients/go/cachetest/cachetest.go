@@ -199,6 +199,13 @@ func (s *service) exchange(request *driver.ExchangeRequest) *driver.ExchangeResp
 			columns.Versions = append(columns.Versions, result.GetSet().GetVersion())
 		}
 		response.Batch = &driver.ExchangeResponse_Set{Set: columns}
+	case *driver.ExchangeRequest_Delete:
+		columns := &driver.DeleteResultColumns{}
+		for row, key := range batch.Delete.Keys {
+			result := execute(row, &driver.KeyOperation{Operation: &driver.KeyOperation_Delete{Delete: &driver.DeleteRequest{Key: key}}})
+			columns.Outcomes = append(columns.Outcomes, result.GetDelete().GetOutcome())
+		}
+		response.Batch = &driver.ExchangeResponse_Delete{Delete: columns}
 	case *driver.ExchangeRequest_Operations:
 		results := &driver.KeyResults{}
 		for row, operation := range batch.Operations.Operations {
