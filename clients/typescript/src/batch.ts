@@ -2,7 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 import { Effect, hasValue, leasedRead, type Call, type Request } from "./call.js";
-import { flatten, unflatten } from "./flat.js";
+import { flatLease, flatten, unflatten } from "./flat.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 
@@ -101,6 +101,8 @@ export class Batch {
       const sets = calls.map((call) => call.request as Request & { kind: "set" });
       const [ttlMs, staleMs] = [column(sets.map((set) => set.ttlMs)), column(sets.map((set) => set.staleMs))];
       request.set = { keys, values: sets.map((set) => set.value), ttlMs, staleMs };
+    } else if (calls.every(isNewPlainDelete)) {
+      request.delete = { keys };
     } else {
       request.operations = { operations: calls.map((call) => this.#operation(call, timeoutMs)) };
     }
@@ -159,13 +161,13 @@ export class Batch {
   }
 
   /** Returns each call's result, which is meaningless where the response lists an error. */
-  results({ flat, get, set, operations }: driver.ExchangeResponse): unknown[] {
+  results({ flat, get, set, delete: deletions, operations }: driver.ExchangeResponse): unknown[] {
     if (flat) return [unflatten(this.calls[0], this.#flatKind, flat)];
     const { kind } = this.calls[0].request;
     let results: unknown[] | undefined;
     // Retries of plain writes are sent as operations.
     if (kind === "set") results = set?.versions ?? operations?.results.map((result) => result.set?.version);
-    else if (kind === "operation") results = operations?.results;
+    else if (kind === "operation") results = operations?.results ?? deletions?.outcomes.map(deleteResult);
     else if (kind === "get") results = get && this.#values(get);
     else if (kind === "lease" && get) {
       const reads = (results = get.values.map((value, row) => leasedRead(get.outcomes[row], value)));
@@ -177,12 +179,28 @@ export class Batch {
     return results;
   }
 
+  /** Returns the leases that the response grants, with the indexes of their calls. */
+  leases({ flat, get }: driver.ExchangeResponse): { index: number; token: Buffer }[] {
+    const lease = flat && this.#flatKind === driver.FlatKind.GET_OR_LEASE && flatLease(flat);
+    return lease ? [{ index: 0, token: lease.token }] : (get?.leases ?? []);
+  }
+
   /** Returns each call's value. The calls of one row get the same buffer, and each decodes its own object. */
   #values({ values, outcomes }: driver.GetResultColumns): (Buffer | undefined)[] | undefined {
     const found = values.map((value, row) => (hasValue(outcomes[row]) ? value : undefined));
     if (!this.#rows) return found;
     return this.#rows.every((row) => row < found.length) ? this.#rows.map((row) => found[row]) : undefined;
   }
+}
+
+function isNewPlainDelete({ request, firstBatch }: Call): boolean {
+  const deletion = request.kind === "operation" && !firstBatch ? request.operation.delete : undefined;
+  return deletion !== undefined && deletion.ifVersion === undefined && !deletion.cause;
+}
+
+/** The client does not use the version. */
+function deleteResult(outcome: pb.DeleteOutcome): driver.KeyResult {
+  return { delete: { outcome, version: 0n } };
 }
 
 /** A column of equal elements needs only one of them, and a column of zeros none. */

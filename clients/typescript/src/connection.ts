@@ -258,7 +258,7 @@ export class Connection {
     this.#bytesInFlight -= batch.bytes;
     this.#resume();
     this.listener.onResponse(this, response.ringEpoch, now);
-    for (const { index, token } of response.get?.leases ?? []) {
+    for (const { index, token } of batch.leases(response)) {
       const call = batch.calls[index];
       if (call && (batch.isExpired || call.isSettled || errors.has(index)))
         this.listener.onUnwantedLease(call.key, token);

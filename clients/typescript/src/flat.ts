@@ -1,6 +1,6 @@
 // Converts a call that is alone to a FlatRequest, which costs a node less than a batch, and the response to its result.
 
-import { hasValue, leasedRead, type Call } from "./call.js";
+import { hasValue, leasedRead, type Call, type Lease, type LeasedRead } from "./call.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 
@@ -15,7 +15,7 @@ export function flatten({ key, request, bytes }: Call): driver.FlatRequest | und
   if (bytes >= MAX_FLAT_BYTES) return undefined;
   let fields: driver.FlatRequest | undefined;
   if (request.kind === "get") fields = { kind: driver.FlatKind.GET };
-  else if (request.kind === "lease") fields = { kind: driver.FlatKind.GET_OR_LEASE };
+  else if (request.kind === "lease") fields = { kind: driver.FlatKind.GET_OR_LEASE, first: 1n };
   else if (request.kind === "operation") fields = fieldsOf(request.operation);
   else if (request.kind === "set")
     fields = {
@@ -82,10 +82,21 @@ export function unflatten(
 ): unknown {
   const { outcome = 0, version = 0n, value = EMPTY } = response;
   if (kind === driver.FlatKind.GET) return hasValue(outcome) ? value : undefined;
-  if (kind === driver.FlatKind.GET_OR_LEASE) return leasedRead(outcome, value);
+  if (kind === driver.FlatKind.GET_OR_LEASE) return flatLeasedRead(response);
   if (kind === driver.FlatKind.SET) return version;
   if (!kind || request.kind !== "operation") throw new RangeError("the request was not flat");
   return kind === driver.FlatKind.KEY_RPC ? rpcResult(request.operation, value) : keyResult(kind, response);
+}
+
+/** A miss has the token of its lease as its value. */
+export function flatLease({ outcome, value, first, second }: driver.FlatResponse): Lease | undefined {
+  if (outcome !== pb.GetOutcome.MISS || !value?.length) return undefined;
+  return { token: value, leaseMs: Number(first), recentlyChanged: second === 1n };
+}
+
+function flatLeasedRead(response: driver.FlatResponse): LeasedRead {
+  const lease = flatLease(response);
+  return lease ? { found: false, lease, ticket: response.version } : leasedRead(response.outcome!, response.value!);
 }
 
 function rpcResult({ get, set, release, delete: deletion }: driver.KeyOperation, value: Buffer): driver.KeyResult {

@@ -154,3 +154,25 @@ test("a flat response fills each field of a result that the client uses", () => 
   });
   expect(new Set(empty)).toEqual(new Set(["notFound", "reason"]));
 });
+
+test("a flat miss has its lease, which the client can release if its caller has left", () => {
+  const batch = new Batch([new Call("k", { kind: "lease" }, Effect.None, 1000, undefined, vi.fn(), vi.fn())], 0);
+  expect(batch.flatRequest(1n, 1)?.first).toBe(1n);
+  const token = Buffer.from("token");
+  const flat = { outcome: pb.GetOutcome.MISS, value: token, version: 7n, first: 900n, second: 1n };
+  const miss = driver.ExchangeResponse.create({ flat });
+  const lease = { token, leaseMs: 900, recentlyChanged: true };
+  expect(batch.results(miss)).toEqual([{ found: false, lease, ticket: 7n }]);
+  expect(batch.leases(miss)).toEqual([{ index: 0, token }]);
+  expect(batch.leases(driver.ExchangeResponse.create({ flat: { ...flat, outcome: pb.GetOutcome.HIT } }))).toEqual([]);
+});
+
+test("plain deletions travel as a column, and those with a condition or a cause do not", () => {
+  const sent = (fields: Partial<driver.DeleteRequest>) => {
+    const calls = [{}, fields].flatMap((each) => lone({ delete: driver.DeleteRequest.create({ key: "k", ...each }) }));
+    return new Batch(calls, 0).request(1n, 1).delete?.keys;
+  };
+  expect(sent({})).toEqual(["k", "k"]);
+  expect(sent({ ifVersion: 2n })).toBeUndefined();
+  expect(sent({ cause: driver.DeleteCause.TOO_LARGE })).toBeUndefined();
+});
