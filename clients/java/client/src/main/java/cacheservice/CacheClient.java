@@ -180,7 +180,7 @@ public final class CacheClient implements AutoCloseable {
     var scope = scope();
     var copy = copyForLoad(scope, key, options);
     if (copy != null) return copy.value();
-    var claim = await(claim(scope, key, options));
+    var claim = await(thread -> claim(scope, key, options, thread));
     if (!claim.mustLoad()) return claim.value();
     var context = claim.context();
     var previous = context.attach();
@@ -191,7 +191,7 @@ public final class CacheClient implements AutoCloseable {
       } catch (Exception error) {
         return claim.fail(error).join().orElseThrow(() -> CacheClient.<E>asThrown(error)).value();
       }
-      claim.fill(value).join();
+      join(thread -> claim.fill(value, thread));
       return value;
     } finally {
       context.detach(previous);
@@ -203,7 +203,7 @@ public final class CacheClient implements AutoCloseable {
     var scope = scope();
     var copy = copyForLoad(scope, key, options);
     if (copy != null) return completedFuture(copy.value());
-    var claimed = claim(scope, key, options);
+    var claimed = claim(scope, key, options, workers());
     var result = inContext(scope, claimed.thenComposeAsync(claim -> {
       if (!claim.mustLoad()) return completedFuture(claim.value());
       return begin(scope, key, claim, loader).handle((value, error) -> error == null
@@ -229,13 +229,13 @@ public final class CacheClient implements AutoCloseable {
   }
 
   /** The first half of {@link #getOrLoad}, for a framework that runs the loader itself. */
-  public <T> Claim<T> claim(String key, EntryOptions<T> options) { return await(claimAsync(key, options)); }
+  public <T> Claim<T> claim(String key, EntryOptions<T> options) { return await(thread -> claim(scope(), key, options, thread)); }
 
   /** If you stop waiting, cancel this very future, so that a lease that arrives later is released. */
-  public <T> CompletableFuture<Claim<T>> claimAsync(String key, EntryOptions<T> options) { return claim(scope(), key, options); }
+  public <T> CompletableFuture<Claim<T>> claimAsync(String key, EntryOptions<T> options) { return claim(scope(), key, options, workers()); }
 
-  private <T> CompletableFuture<Claim<T>> claim(Scope scope, String key, EntryOptions<T> options) {
-    return scope.has(key) ? stored.claim(scope.key(key), scope.options(key, options), scope) : stored.claimUnshared(key, options.tags(), scope);
+  private <T> CompletableFuture<Claim<T>> claim(Scope scope, String key, EntryOptions<T> options, Executor callbacks) {
+    return scope.has(key) ? stored.claim(scope.key(key), scope.options(key, options), scope, callbacks) : stored.claimUnshared(key, options.tags(), scope);
   }
 
   private <T> Cached<T> copyForLoad(Scope scope, String key, EntryOptions<T> options) {
@@ -250,31 +250,37 @@ public final class CacheClient implements AutoCloseable {
     if (!scope.has(key)) return null;
     var own = scope.key(key);
     var copy = stored.near.get(own, codec, false);
-    return copy != null ? copy.value() : await(inContext(scope, stored.get(own, codec)));
+    return copy != null ? copy.value() : await(thread -> inContext(scope, stored.get(own, codec, thread)));
   }
 
-  public <T> CompletableFuture<T> getAsync(String key, ValueCodec<T> codec) { return read(key, null, own -> stored.get(own, codec)); }
+  public <T> CompletableFuture<T> getAsync(String key, ValueCodec<T> codec) { return read(key, null, own -> stored.get(own, codec, workers())); }
 
   /** Like {@link #lookup}, but the near cache may serve it. */
-  public <T> Optional<Cached<T>> find(String key, ValueCodec<T> codec) { return await(findAsync(key, codec)); }
+  public <T> Optional<Cached<T>> find(String key, ValueCodec<T> codec) {
+    return await(thread -> read(key, Optional.empty(), own -> stored.find(own, codec, thread)));
+  }
 
   public <T> CompletableFuture<Optional<Cached<T>>> findAsync(String key, ValueCodec<T> codec) {
-    return read(key, Optional.empty(), own -> stored.find(own, codec));
+    return read(key, Optional.empty(), own -> stored.find(own, codec, workers()));
   }
 
   /** Always asks a node. Is empty for a miss, and fails with {@link UndecodableValue} for a value that the codec refuses. */
-  public <T> Optional<Cached<T>> lookup(String key, ValueCodec<T> codec) { return await(lookupAsync(key, codec)); }
+  public <T> Optional<Cached<T>> lookup(String key, ValueCodec<T> codec) {
+    return await(thread -> read(key, Optional.empty(), own -> stored.lookup(own, codec, thread)));
+  }
 
   public <T> CompletableFuture<Optional<Cached<T>>> lookupAsync(String key, ValueCodec<T> codec) {
-    return read(key, Optional.empty(), own -> stored.lookup(own, codec));
+    return read(key, Optional.empty(), own -> stored.lookup(own, codec, workers()));
   }
 
   /** Returns the keys that have a value. */
-  public <T> Map<String, T> getAll(Collection<String> keys, ValueCodec<T> codec) { return await(getAllAsync(keys, codec)); }
+  public <T> Map<String, T> getAll(Collection<String> keys, ValueCodec<T> codec) { return await(thread -> getAll(keys, codec, thread)); }
 
-  public <T> CompletableFuture<Map<String, T>> getAllAsync(Collection<String> keys, ValueCodec<T> codec) {
+  public <T> CompletableFuture<Map<String, T>> getAllAsync(Collection<String> keys, ValueCodec<T> codec) { return getAll(keys, codec, workers()); }
+
+  private <T> CompletableFuture<Map<String, T>> getAll(Collection<String> keys, ValueCodec<T> codec, Executor callbacks) {
     var scope = scope();
-    var found = stored.getAll(keys.stream().filter(scope::has).map(scope::key).toList(), codec);
+    var found = stored.getAll(keys.stream().filter(scope::has).map(scope::key).toList(), codec, callbacks);
     return inContext(scope, tenants == null ? found : found.thenApply(values -> {
       var named = new LinkedHashMap<String, T>();
       values.forEach((key, value) -> named.put(Scope.callerKey(key), value));
@@ -290,17 +296,21 @@ public final class CacheClient implements AutoCloseable {
   // Writing
 
   /** Stores a value, or with null an absence, and returns the entry's version. */
-  public <T> long set(String key, T value, EntryOptions<T> options) { return join(setAsync(key, value, options)); }
+  public <T> long set(String key, T value, EntryOptions<T> options) { return join(thread -> set(key, value, options, thread)); }
 
-  public <T> CompletableFuture<Long> setAsync(String key, T value, EntryOptions<T> options) {
-    return write(scope -> stored.set(entry(scope, key, value, options)).thenApply(SetResponse::getVersion));
+  public <T> CompletableFuture<Long> setAsync(String key, T value, EntryOptions<T> options) { return set(key, value, options, workers()); }
+
+  private <T> CompletableFuture<Long> set(String key, T value, EntryOptions<T> options, Executor callbacks) {
+    return write(scope -> stored.set(entry(scope, key, value, options), callbacks).thenApply(SetResponse::getVersion));
   }
 
   /** Returns whether it has stored the value. */
-  public <T> boolean setIfAbsent(String key, T value, EntryOptions<T> options) { return join(setIfAbsentAsync(key, value, options)); }
+  public <T> boolean setIfAbsent(String key, T value, EntryOptions<T> options) { return join(thread -> setIfAbsent(key, value, options, thread)); }
 
-  public <T> CompletableFuture<Boolean> setIfAbsentAsync(String key, T value, EntryOptions<T> options) {
-    return write(scope -> stored.set(entry(scope, key, value, options).setIfAbsent(true))
+  public <T> CompletableFuture<Boolean> setIfAbsentAsync(String key, T value, EntryOptions<T> options) { return setIfAbsent(key, value, options, workers()); }
+
+  private <T> CompletableFuture<Boolean> setIfAbsent(String key, T value, EntryOptions<T> options, Executor callbacks) {
+    return write(scope -> stored.set(entry(scope, key, value, options).setIfAbsent(true), callbacks)
         .thenApply(response -> response.getOutcome() == SetOutcome.SET_OUTCOME_STORED));
   }
 
@@ -311,21 +321,29 @@ public final class CacheClient implements AutoCloseable {
   }
 
   /** Is not atomic: after an error, some of the values may have been stored. */
-  public <T> void setAll(Map<String, T> values, EntryOptions<T> options) { join(setAllAsync(values, options)); }
+  public <T> void setAll(Map<String, T> values, EntryOptions<T> options) { join(thread -> setAll(values, options, thread)); }
 
-  public <T> CompletableFuture<Void> setAllAsync(Map<String, T> values, EntryOptions<T> options) {
-    return write(scope -> stored.setAll(values.entrySet().stream().map(each -> entry(scope, each.getKey(), each.getValue(), options).build()).toList()));
+  public <T> CompletableFuture<Void> setAllAsync(Map<String, T> values, EntryOptions<T> options) { return setAll(values, options, workers()); }
+
+  private <T> CompletableFuture<Void> setAll(Map<String, T> values, EntryOptions<T> options, Executor callbacks) {
+    return write(scope -> stored.setAll(values.entrySet().stream().map(each -> entry(scope, each.getKey(), each.getValue(), options).build()).toList(), callbacks));
   }
 
   /** Returns whether there was an entry. A load that is running will not be stored. */
-  public boolean delete(String key) { return join(deleteAsync(key)); }
+  public boolean delete(String key) { return join(thread -> delete(key, thread)); }
 
-  public CompletableFuture<Boolean> deleteAsync(String key) { return write(scope -> stored.delete(scope.key(key))); }
+  public CompletableFuture<Boolean> deleteAsync(String key) { return delete(key, workers()); }
+
+  private CompletableFuture<Boolean> delete(String key, Executor callbacks) { return write(scope -> stored.delete(scope.key(key), callbacks)); }
 
   /** Returns the number of deleted entries, which may be too low after a retry. */
-  public long deleteAll(Collection<String> keys) { return join(deleteAllAsync(keys)); }
+  public long deleteAll(Collection<String> keys) { return join(thread -> deleteAll(keys, thread)); }
 
-  public CompletableFuture<Long> deleteAllAsync(Collection<String> keys) { return write(scope -> stored.deleteAll(keys.stream().map(scope::key).toList())); }
+  public CompletableFuture<Long> deleteAllAsync(Collection<String> keys) { return deleteAll(keys, workers()); }
+
+  private CompletableFuture<Long> deleteAll(Collection<String> keys, Executor callbacks) {
+    return write(scope -> stored.deleteAll(keys.stream().map(scope::key).toList(), callbacks));
+  }
 
   /** Removes the entries with any of up to 1,000 tags on all nodes, and returns their number. */
   public long invalidateTag(String... tags) { return join(invalidateTagAsync(tags)); }
@@ -384,16 +402,23 @@ public final class CacheClient implements AutoCloseable {
     return result;
   }
 
-  private static <T> T await(CompletableFuture<T> future) {
+  private Executor workers() { return stored.nodes.executor; }
+
+  /** Makes a call whose responses this thread handles, and waits for it until the thread is interrupted. */
+  private <T> T await(Function<Executor, CompletableFuture<T>> call) { return block(call, true); }
+
+  /** Like {@link #await}, but an interrupt does not end the wait. */
+  private <T> T join(Function<Executor, CompletableFuture<T>> call) { return block(call, false); }
+
+  private <T> T block(Function<Executor, CompletableFuture<T>> call, boolean isInterruptible) {
+    var thread = new CallerThread(workers());
     try {
-      future.get();
-    } catch (InterruptedException error) {
-      Thread.currentThread().interrupt();
-      future.completeExceptionally(new Cancelled("the thread was interrupted"));
-    } catch (ExecutionException thrownBelow) {
-      // join unwraps it.
+      var future = call.apply(thread);
+      thread.runUntil(future, () -> { if (isInterruptible) future.completeExceptionally(new Cancelled("the thread was interrupted")); });
+      return join(future);
+    } finally {
+      thread.leave();
     }
-    return join(future);
   }
 
   private static <T> T join(CompletableFuture<T> future) {

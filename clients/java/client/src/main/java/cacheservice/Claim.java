@@ -15,6 +15,7 @@ import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
@@ -107,7 +108,9 @@ public final class Claim<T> implements AutoCloseable {
    * Stores the loaded value, or null for a row that does not exist, unless the key has changed meanwhile. If the
    * {@link #context} has ended, the loader may have been cut short, and the claim is abandoned instead.
    */
-  public CompletableFuture<Void> fill(T value) {
+  public CompletableFuture<Void> fill(T value) { return fill(value, client.nodes.executor); }
+
+  CompletableFuture<Void> fill(T value, Executor callbacks) {
     if (caller.context.getDeadline() != null && hasEnded(caller.context)) client.lateLoads.note(caller.key);
     if (isCutShort()) return abandon();
     SetRequest.Builder entry;
@@ -122,7 +125,7 @@ public final class Claim<T> implements AutoCloseable {
     return awaited(tell(CacheServiceGrpc.getSetMethod(), entry.setLeaseToken(token).build(), error -> {
       Log.warn("refused", Log.quoted(caller.key) + " is not cached: " + error.getMessage());
       return release(ReleaseLeaseRequest.newBuilder().setNotCacheable("the value was refused: " + error.reason()));
-    }, 0)).thenApply(response -> null);
+    }, 0, callbacks)).thenApply(response -> null);
   }
 
   /** Reports a value that may only be stored later. The lease ends, and one of the waiting callers loads next. */
@@ -130,7 +133,7 @@ public final class Claim<T> implements AutoCloseable {
     if (localLoad != null || isCutShort()) return skip("the value cannot be stored yet").thenApply(unused -> Reservation.LOST);
     if (!end(Outcome.NONE)) return completedFuture(Reservation.LOST);
     var request = Reservation.placeholder(caller.key).setLeaseToken(token).build();
-    return awaited(tell(CacheServiceGrpc.getSetMethod(), request, error -> release(ReleaseLeaseRequest.newBuilder()), 0))
+    return awaited(tell(CacheServiceGrpc.getSetMethod(), request, error -> release(ReleaseLeaseRequest.newBuilder()), 0, client.nodes.executor))
         .thenApply(response -> Reservation.of(client, caller.scope, caller.key, response));
   }
 
@@ -188,7 +191,7 @@ public final class Claim<T> implements AutoCloseable {
       Log.warn("release", "the lease of " + Log.quoted(caller.key) + " was not released: " + error.getMessage());
       if (request.getTagsCount() > 0) return release(request.clearTags()); // They may be what is refused.
       return completedFuture(released.complete(null));
-    }, 0);
+    }, 0, client.nodes.executor);
   }
 
   private interface Refusal {
@@ -196,10 +199,10 @@ public final class Claim<T> implements AutoCloseable {
   }
 
   /** The result is null unless the node has responded. If none was reached, the call is repeated in the background. */
-  private <Q, R> CompletableFuture<R> tell(MethodDescriptor<Q, R> method, Q request, Refusal refusal, int repeats) {
-    return client.nodes.call(method, Kind.PLAIN, client.nodes.timeout, request).handle((response, error) -> {
+  private <Q, R> CompletableFuture<R> tell(MethodDescriptor<Q, R> method, Q request, Refusal refusal, int repeats, Executor callbacks) {
+    return client.nodes.call(method, Kind.PLAIN, client.nodes.timeout, request, callbacks).handle((response, error) -> {
       if (Nodes.isTransient(error) && repeats < 3) {
-        client.nodes.unlessDone(released, (SECOND / 8) << 2 * repeats, () -> tell(method, request, refusal, repeats + 1));
+        client.nodes.unlessDone(released, (SECOND / 8) << 2 * repeats, () -> tell(method, request, refusal, repeats + 1, callbacks));
         return completedFuture(response);
       }
       var handled = error == null || Nodes.isTransient(error) ? completedFuture(null) : refusal.handle((CacheServiceException) error);

@@ -12,6 +12,7 @@ import io.grpc.Context;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.function.BiConsumer;
 
 /** One caller's way to a value, or to the duty to load it. The rules are those of docs/design/loading.md. */
@@ -27,9 +28,11 @@ final class Claiming<T> {
   final List<String> enclosing;
   final CompletableFuture<Claim<T>> result;
   private final Nodes nodes;
+  private final Executor callbacks;
   private final long deadline;
 
-  Claiming(StoredClient client, String key, EntryOptions<T> options, Scope scope) {
+  Claiming(StoredClient client, String key, EntryOptions<T> options, Scope scope, Executor callbacks) {
+    this.callbacks = callbacks;
     this.client = client;
     this.key = key;
     this.options = options;
@@ -86,7 +89,7 @@ final class Claiming<T> {
     // Two loaders may be waiting for each other.
     boolean givesUp = !enclosing.isEmpty() && left() > PATIENCE && !needsPermit();
     var request = GetOrLeaseRequest.newBuilder().setKey(key).setLeaseSeconds(options.lease).addAllLoadingKeys(enclosing).build();
-    var call = nodes.call(CacheServiceGrpc.getGetOrLeaseMethod(), Kind.WAITING, givesUp ? PATIENCE : left(), request);
+    var call = nodes.call(CacheServiceGrpc.getGetOrLeaseMethod(), Kind.WAITING, givesUp ? PATIENCE : left(), request, callbacks);
     var answer = new CompletableFuture<GetOrLeaseResponse>();
     call.whenComplete((response, error) -> {
       if (error != null) answer.completeExceptionally(error);
@@ -147,7 +150,7 @@ final class Claiming<T> {
     var deleted = nodes.call(CacheServiceGrpc.getGetMethod(), Kind.PLAIN, limit, GetRequest.newBuilder().setKey(key).build())
         .thenCompose(entry -> spares(entry) || entry.getVersion() == 0 || !entry.getValue().equals(response.getValue())
             ? CompletableFuture.completedFuture(null)
-            : client.delete(DeleteRequest.newBuilder().setKey(key).setIfVersion(entry.getVersion()), limit));
+            : client.delete(DeleteRequest.newBuilder().setKey(key).setIfVersion(entry.getVersion()), limit, callbacks));
     then(deleted, (unused, error) -> ask(error == null ? undecodable + 1 : 3));
   }
 

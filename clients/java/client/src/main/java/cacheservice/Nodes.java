@@ -42,11 +42,9 @@ final class Nodes {
   private final ScheduledThreadPoolExecutor timer;
   private final List<ManagedChannel> seeds;
   private final Set<CompletableFuture<?>> pending = ConcurrentHashMap.newKeySet();
-  private final Map<String, Reading> clocks = new ConcurrentHashMap<>();
+  private final Map<String, ClockReading> clocks = new ConcurrentHashMap<>();
   private volatile CompletableFuture<Boolean> probe = CompletableFuture.completedFuture(true);
   private volatile boolean isDown, isClosed;
-
-  private record Reading(long clockMs, long receivedAt) {}
 
   Nodes(List<String> addresses, ChannelCredentials credentials, String serverName, Metadata headers, long timeout, NearCache nearCache) {
     this.timeout = timeout;
@@ -88,8 +86,11 @@ final class Nodes {
 
   /** Protobuf would write a lone surrogate as "?", so that different keys would become one. */
   static String checked(String key) {
-    if (key.codePoints().noneMatch(each -> Character.getType(each) == Character.SURROGATE)) return key;
-    throw new InvalidArgument("key must be valid Unicode, got a lone surrogate");
+    for (int i = 0, point; i < key.length(); i += Character.charCount(point)) {
+      point = key.codePointAt(i);
+      if (Character.getType(point) == Character.SURROGATE) throw new InvalidArgument("key must be valid Unicode, got a lone surrogate");
+    }
+    return key;
   }
 
   static Throwable unwrapped(Throwable error) {
@@ -147,13 +148,21 @@ final class Nodes {
   }
 
   <Q, R> CompletableFuture<R> call(MethodDescriptor<Q, R> method, Kind kind, long limit, Q request) {
-    return call(method, kind, limit, attempt -> request, response -> List.of());
+    return call(method, kind, limit, request, executor);
   }
 
-  /** @param rowErrors the errors within a response, for which the whole call is repeated or fails */
+  <Q, R> CompletableFuture<R> call(MethodDescriptor<Q, R> method, Kind kind, long limit, Q request, Executor callbacks) {
+    return call(method, kind, limit, attempt -> request, response -> List.of(), callbacks);
+  }
+
+  /**
+   * @param rowErrors the errors within a response, for which the whole call is repeated or fails
+   * @param callbacks handles the responses: {@link #executor}, or a {@link CallerThread}
+   */
   <Q, R> CompletableFuture<R> call(
-      MethodDescriptor<Q, R> method, Kind kind, long limit, Function<Attempt, Q> request, Function<R, List<com.google.rpc.Status>> rowErrors) {
-    var call = new Call<>(method, kind, limit, request, rowErrors);
+      MethodDescriptor<Q, R> method, Kind kind, long limit, Function<Attempt, Q> request, Function<R, List<com.google.rpc.Status>> rowErrors,
+      Executor callbacks) {
+    var call = new Call<>(method, kind, limit, request, rowErrors, callbacks);
     if (!call.result.isDone()) call.attempt();
     return call.result;
   }
@@ -183,15 +192,19 @@ final class Nodes {
     final boolean isWrite;
     final Function<Attempt, Q> request;
     final Function<R, List<com.google.rpc.Status>> rowErrors;
+    final Executor callbacks;
     /** These are counted from {@code start}. Until {@code inDoubtUntil}, a node may execute an attempt that was lost. */
     long retryUntil, inDoubtUntil;
     int attempts, unanswered;
     boolean mayBeExecuted;
     CacheServiceException lastOfNode;
     Q lastRequest;
-    volatile boolean wasSent;
+    /** Whether the attempt has left as a unary call, or on an {@link Exchange} stream. */
+    volatile boolean wasSent, wasStreamed;
 
-    Call(MethodDescriptor<Q, R> method, Kind kind, long limit, Function<Attempt, Q> request, Function<R, List<com.google.rpc.Status>> rowErrors) {
+    Call(MethodDescriptor<Q, R> method, Kind kind, long limit, Function<Attempt, Q> request, Function<R, List<com.google.rpc.Status>> rowErrors,
+        Executor callbacks) {
+      this.callbacks = callbacks;
       this.method = method;
       this.kind = kind;
       this.limit = retryUntil = limit;
@@ -219,9 +232,10 @@ final class Nodes {
         headers.put(DEADLINE, deadlines.isEmpty() ? "unknown" : deadlines);
         channel = ClientInterceptors.intercept(router, MetadataUtils.newAttachHeadersInterceptor(headers));
       }
-      wasSent = false;
+      wasSent = wasStreamed = false;
       attempts++;
-      var options = CallOptions.DEFAULT.withDeadlineAfter(end - now, NANOSECONDS).withStreamTracerFactory(this);
+      var options = CallOptions.DEFAULT.withDeadlineAfter(end - now, NANOSECONDS).withStreamTracerFactory(this).withExecutor(callbacks);
+      if (attempts == 1) options = options.withOption(Exchange.PERMISSION, new Exchange.Permission(start + end, isSent -> wasStreamed = isSent));
       lastRequest = request.apply(attempt.build());
       ownWrites.note(method, lastRequest, false);
       send(channel, method, options, lastRequest, (response, error) -> {
@@ -234,7 +248,7 @@ final class Nodes {
             return;
           }
         }
-        boolean isLost = wasSent && !deadlines.isEmpty() && (error instanceof Unavailable || error instanceof DeadlineExceeded);
+        boolean isLost = (wasStreamed || wasSent && !deadlines.isEmpty()) && (error instanceof Unavailable || error instanceof DeadlineExceeded);
         if (isLost && !error.metadata().containsKey("resend") || response != null) mayBeExecuted = isWrite;
         if (isLost && !error.isFromNode()) inDoubtUntil = end;
         if (kind == Kind.WAITING && elapsed() - now > timeout) { // It has waited for a load, so earlier failures are past.
@@ -250,7 +264,7 @@ final class Nodes {
 
     void retry(CacheServiceException error) {
       boolean hasClock = error.metadata().containsKey("clock_id");
-      if (hasClock) clocks.put(error.metadata().get("clock_id"), new Reading(Long.parseLong(error.metadata().get("clock_ms")), System.nanoTime()));
+      if (hasClock) clocks.put(error.metadata().get("clock_id"), new ClockReading(Long.parseLong(error.metadata().get("clock_ms")), System.nanoTime()));
       else if (isWrite && error instanceof DeadlineExceeded) clocks.clear(); // A reading that came late shortens every attempt.
       if (error.isFromNode() && !hasClock) lastOfNode = error;
       if (!error.isFromNode()) unanswered++;
@@ -259,7 +273,7 @@ final class Nodes {
       if (error instanceof Overloaded) pause = (long) (error.retryAfter(100).toNanos() * (1 + Math.random() / 2));
       boolean isOver = kind == Kind.WAITING && error instanceof DeadlineExceeded || elapsed() + pause >= retryUntil;
       if ((hasClock || isTransient(error)) && !isOver && unanswered < 5 + seeds.size()) {
-        if (!wasSent) seeds.forEach(ManagedChannel::resetConnectBackoff);
+        if (!wasSent && !wasStreamed) seeds.forEach(ManagedChannel::resetConnectBackoff);
         unlessDone(result, pause, this::attempt);
         return;
       }
@@ -291,13 +305,13 @@ final class Nodes {
     return error instanceof Unavailable || error instanceof DeadlineExceeded || error instanceof Overloaded;
   }
 
-  /** The deadline on the clock of each node that has told its time, less 0.02 % for drift. */
+  /** The deadline on the clock of each node that has told its time. */
   private String onEachClock(long deadline) {
-    clocks.values().removeIf(reading -> deadline - reading.receivedAt > 300 * SECOND);
+    clocks.values().removeIf(reading -> deadline - reading.receivedAt() > 300 * SECOND);
     return clocks.entrySet().stream()
-        .sorted(Comparator.comparingLong(each -> deadline - each.getValue().receivedAt))
+        .sorted(Comparator.comparingLong(each -> deadline - each.getValue().receivedAt()))
         .limit(100)
-        .map(each -> each.getKey() + "=" + (each.getValue().clockMs + (long) ((deadline - each.getValue().receivedAt) * 0.9998 / MS)))
+        .map(each -> each.getKey() + "=" + each.getValue().at(deadline))
         .collect(Collectors.joining(","));
   }
 

@@ -133,7 +133,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
     for (var each = links.values().iterator(); each.hasNext(); ) {
       var link = each.next();
       if (alive.get(link.nodeId) == link || !link.calls.isEmpty()) continue; // Open calls still need probes.
-      link.channel.shutdown();
+      link.shutdown();
       each.remove();
     }
     onUpdate.accept(topology);
@@ -205,6 +205,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
     volatile Status probed = Status.UNKNOWN;
     volatile boolean hasFailedCall;
     Deadline nextProbe = Deadline.after(0, SECONDS);
+    private Exchange exchange;
 
     Link(String clusterId, Member member) {
       this.clusterId = clusterId;
@@ -218,6 +219,17 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       var headers = new Metadata();
       headers.put(CLUSTER, clusterId);
       return headers;
+    }
+
+    /** Opens the stream when it is first needed, and again after it has ended. */
+    synchronized Exchange exchange() {
+      if (exchange == null || exchange.isSpent()) exchange = new Exchange(channel, headers(), timer);
+      return exchange;
+    }
+
+    synchronized void shutdown() {
+      channel.shutdown();
+      if (exchange != null) exchange.retire();
     }
 
     boolean isUsable() { return probed.isOk() && channel.getState(true) == ConnectivityState.READY; }
@@ -302,6 +314,19 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
         if (isRead) { // Half of a short deadline is left for another node.
           deadline = deadline == null ? slow : slow.minimum(Deadline.after(deadline.timeRemaining(NANOSECONDS) / 2, NANOSECONDS));
         }
+        var limited = options.withDeadline(deadline);
+        var streamed = options.getOption(Exchange.PERMISSION) == null ? null : streamed(limited);
+        call = streamed != null ? streamed : unary(limited);
+        link.calls.add(this);
+      }
+
+      private ClientCall<Q, R> streamed(CallOptions options) {
+        var given = options.getOption(Exchange.PERMISSION);
+        var permission = new Exchange.Permission(given.expiresAt(), given.onSent().andThen(isSent -> wasSent = isSent));
+        return link.exchange().newCall(method, request, options, permission);
+      }
+
+      private ClientCall<Q, R> unary(CallOptions options) {
         var tracer = new ClientStreamTracer.Factory() {
           @Override public ClientStreamTracer newClientStreamTracer(ClientStreamTracer.StreamInfo info, Metadata headers) {
             if (info.isTransparentRetry()) wasSent = false; // gRPC knows that the node has not seen the call.
@@ -310,8 +335,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
             };
           }
         };
-        call = link.channel.newCall(method, options.withDeadline(deadline).withoutWaitForReady().withStreamTracerFactory(tracer));
-        link.calls.add(this);
+        return link.channel.newCall(method, options.withoutWaitForReady().withStreamTracerFactory(tracer));
       }
 
       void abandon() {

@@ -35,10 +35,10 @@ public final class Reservation {
   }
 
   static CompletableFuture<Reservation> take(StoredClient client, Scope scope, String key) {
-    return client.read(key, false).thenCompose(entry -> switch (entry.getOutcome()) {
+    return client.read(key).thenCompose(entry -> switch (entry.getOutcome()) {
       case GET_OUTCOME_HIT, GET_OUTCOME_STALE ->
           completedFuture(new Reservation(client, scope, key, entry.getVersion(), entry.getValue().equals(PLACEHOLDER)));
-      default -> client.set(placeholder(key).setIfAbsent(true)).thenApply(response -> of(client, scope, key, response));
+      default -> client.set(placeholder(key).setIfAbsent(true), client.nodes.executor).thenApply(response -> of(client, scope, key, response));
     }).exceptionally(error -> lost(key, error));
   }
 
@@ -67,12 +67,14 @@ public final class Reservation {
   /** Removes the placeholder, if there is one and it has not been replaced. */
   public CompletableFuture<Void> cancel() {
     if (!isVacant || !client.isAvailable()) return completedFuture(null);
-    return client.delete(DeleteRequest.newBuilder().setKey(key).setIfVersion(version), client.nodes.timeout).handle((response, error) -> null);
+    return client.delete(DeleteRequest.newBuilder().setKey(key).setIfVersion(version), client.nodes.timeout, client.nodes.executor)
+        .handle((response, error) -> null);
   }
 
   private CompletableFuture<Reservation> replace(SetRequest.Builder entry) {
     if (!client.isAvailable()) return completedFuture(LOST);
-    return client.set(entry.setIfVersion(version)).handle((response, error) -> error == null ? of(client, scope, key, response) : lost(key, error));
+    return client.set(entry.setIfVersion(version), client.nodes.executor)
+        .handle((response, error) -> error == null ? of(client, scope, key, response) : lost(key, error));
   }
 
   private static Reservation lost(String key, Throwable thrown) {

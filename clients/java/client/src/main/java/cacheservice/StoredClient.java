@@ -42,13 +42,13 @@ final class StoredClient {
 
   // Loading
 
-  <T> CompletableFuture<Claim<T>> claim(String key, EntryOptions<T> options, Scope scope) {
-    return KeyTemplates.isContested(key) ? claimUnshared(key, options, scope) : new Claiming<>(this, key, options, scope).start();
+  <T> CompletableFuture<Claim<T>> claim(String key, EntryOptions<T> options, Scope scope, Executor callbacks) {
+    return KeyTemplates.isContested(key) ? claimUnshared(key, options, scope) : new Claiming<>(this, key, options, scope, callbacks).start();
   }
 
   /** Nobody shares this load, but it needs a permit of the same origin. */
   <T> CompletableFuture<Claim<T>> claimUnshared(String key, EntryOptions<T> options, Scope scope) {
-    return new Claiming<>(this, key + "#" + UUID.randomUUID(), options.unless(value -> true), scope).start();
+    return new Claiming<>(this, key + "#" + UUID.randomUUID(), options.unless(value -> true), scope, nodes.executor).start();
   }
 
   <T> Cached<T> copyForLoad(String key, EntryOptions<T> options) {
@@ -57,21 +57,22 @@ final class StoredClient {
 
   // Reading
 
-  <T> CompletableFuture<T> get(String key, ValueCodec<T> codec) {
+  <T> CompletableFuture<T> get(String key, ValueCodec<T> codec, Executor callbacks) {
     return near.read(Nodes.checked(key), codec, false).thenCompose(copy ->
-        copy != null ? completedFuture(copy.value()) : read(key, isInLoader()).thenApply(entry -> valueOf(key, entry, codec)));
+        copy != null ? completedFuture(copy.value()) : readValue(key, isInLoader(), callbacks).thenApply(entry -> valueOf(key, entry, codec)));
   }
 
-  <T> CompletableFuture<Optional<Cached<T>>> find(String key, ValueCodec<T> codec) {
+  <T> CompletableFuture<Optional<Cached<T>>> find(String key, ValueCodec<T> codec, Executor callbacks) {
     return near.read(Nodes.checked(key), codec, false).thenCompose(copy ->
-        copy == null ? lookup(key, codec) : completedFuture(copy == NearReads.MISS ? Optional.empty() : Optional.of(copy)));
+        copy == null ? lookup(key, codec, callbacks) : completedFuture(copy == NearReads.MISS ? Optional.empty() : Optional.of(copy)));
   }
 
-  <T> CompletableFuture<Optional<Cached<T>>> lookup(String key, ValueCodec<T> codec) {
-    return read(key, isInLoader()).thenApply(entry -> Optional.ofNullable(Values.decode(key, entry.getOutcome(), entry.getValue(), codec)));
+  <T> CompletableFuture<Optional<Cached<T>>> lookup(String key, ValueCodec<T> codec, Executor callbacks) {
+    return readValue(key, isInLoader(), callbacks)
+        .thenApply(entry -> Optional.ofNullable(Values.decode(key, entry.getOutcome(), entry.getValue(), codec)));
   }
 
-  <T> CompletableFuture<Map<String, T>> getAll(Collection<String> keys, ValueCodec<T> codec) {
+  <T> CompletableFuture<Map<String, T>> getAll(Collection<String> keys, ValueCodec<T> codec, Executor callbacks) {
     var all = keys.stream().map(Nodes::checked).toList();
     return near.ask(all, false).thenCompose(unused -> {
       var found = new LinkedHashMap<String, T>();
@@ -81,20 +82,20 @@ final class StoredClient {
         if (copy == null) rest.add(key);
         if (copy == null || copy.value() != null) found.put(key, copy == null ? null : copy.value()); // Null keeps its place.
       }
-      return readInto(found, rest, codec).thenApply(count -> found);
+      return readInto(found, rest, codec, callbacks).thenApply(count -> found);
     });
   }
 
-  private <T> CompletableFuture<Long> readInto(Map<String, T> found, List<String> keys, ValueCodec<T> codec) {
+  private <T> CompletableFuture<Long> readInto(Map<String, T> found, List<String> keys, ValueCodec<T> codec, Executor callbacks) {
     boolean inLoader = isInLoader();
     return new Batches<String>(key -> 3 * key.length(), batch -> {
       var request = BatchGetRequest.newBuilder().addAllKeys(batch).setInLoader(inLoader).build();
-      return read(getBatchGetMethod(), request).thenCompose(response -> {
+      return read(getBatchGetMethod(), request, callbacks).thenCompose(response -> {
         CompletableFuture<Long> done = completedFuture(0L);
         for (int i = 0; i < batch.size(); i++) { // A row that failed, as for the size of the response, is read alone.
           var key = batch.get(i);
           var row = response.getResults(i);
-          done = done.thenCompose(unused -> row.hasError() ? read(key, inLoader) : completedFuture(row.getResponse())).thenApply(entry -> {
+          done = done.thenCompose(unused -> row.hasError() ? readValue(key, inLoader, callbacks) : completedFuture(row.getResponse())).thenApply(entry -> {
             found.compute(key, (same, old) -> valueOf(key, entry, codec));
             return 0L;
           });
@@ -104,59 +105,65 @@ final class StoredClient {
     }).inOrder(keys);
   }
 
-  CompletableFuture<GetResponse> read(String key, boolean inLoader) {
-    return read(getGetMethod(), GetRequest.newBuilder().setKey(Nodes.checked(key)).setInLoader(inLoader).build());
+  CompletableFuture<GetResponse> read(String key) {
+    return read(getGetMethod(), GetRequest.newBuilder().setKey(Nodes.checked(key)).build(), nodes.executor);
   }
 
-  private <Q, R> CompletableFuture<R> read(MethodDescriptor<Q, R> method, Q request) {
+  /** The response may have only the outcome and the value. */
+  private CompletableFuture<GetResponse> readValue(String key, boolean inLoader, Executor callbacks) {
+    return read(ExchangeForm.GET_VALUE, GetRequest.newBuilder().setKey(Nodes.checked(key)).setInLoader(inLoader).build(), callbacks);
+  }
+
+  private <Q, R> CompletableFuture<R> read(MethodDescriptor<Q, R> method, Q request, Executor callbacks) {
     if (nodes.isDown()) return CompletableFuture.failedFuture(new Unavailable("no node responds"));
-    return nodes.call(method, Kind.PLAIN, Nodes.timeLeft(Context.current(), nodes.timeout), request);
+    return nodes.call(method, Kind.PLAIN, Nodes.timeLeft(Context.current(), nodes.timeout), request, callbacks);
   }
 
   // Writing
 
   /** A node removes the old value if the new one is too large. It cannot if gRPC has refused the whole message. */
-  CompletableFuture<SetResponse> set(SetRequest.Builder request) {
+  CompletableFuture<SetResponse> set(SetRequest.Builder request, Executor callbacks) {
     var key = request.getKey();
     localLoads.running.remove(key);
-    return nodes.call(getSetMethod(), Kind.WRITE, nodes.timeout, attempt -> request.setAttempt(attempt).build(), response -> List.of())
+    return nodes.call(getSetMethod(), Kind.WRITE, nodes.timeout, attempt -> request.setAttempt(attempt).build(), response -> List.of(), callbacks)
         .exceptionallyCompose(error -> {
           var retained = nodes.router.topology().getRetainedKeys();
           boolean removes = error instanceof ResourceExhausted refusal && !refusal.isFromNode() && !request.getIfAbsent()
               && retained.getByDefault() == retained.getExceptionsList().contains(namespaceOf(key));
-          var removed = removes ? delete(DeleteRequest.newBuilder().setKey(key), nodes.timeout) : completedFuture(null);
+          var removed = removes ? delete(DeleteRequest.newBuilder().setKey(key), nodes.timeout, callbacks) : completedFuture(null);
           return removed.handle((response, ignored) -> { throw (CacheServiceException) error; });
         });
   }
 
-  CompletableFuture<Void> setAll(List<SetRequest> requests) {
+  CompletableFuture<Void> setAll(List<SetRequest> requests, Executor callbacks) {
     requests.forEach(request -> localLoads.running.remove(request.getKey()));
     return new Batches<SetRequest>(SetRequest::getSerializedSize, batch -> {
-      if (batch.size() == 1) return set(batch.get(0).toBuilder()).thenApply(response -> 0L);
+      if (batch.size() == 1) return set(batch.get(0).toBuilder(), callbacks).thenApply(response -> 0L);
       return nodes.call(getBatchSetMethod(), Kind.WRITE, nodes.timeout, attempt -> {
         var request = BatchSetRequest.newBuilder();
         for (var row : batch) {
           request.addRequests(row.toBuilder().setAttempt(attempt.toBuilder().setRequestId(attempt.getRequestId() + request.getRequestsCount())));
         }
         return request.build();
-      }, response -> response.getResultsList().stream().filter(SetResult::hasError).map(SetResult::getError).toList()).thenApply(response -> 0L);
+      }, response -> response.getResultsList().stream().filter(SetResult::hasError).map(SetResult::getError).toList(), callbacks)
+          .thenApply(response -> 0L);
     }).apart(requests, request -> waitingNamespace(request.getKey())).thenApply(unused -> null);
   }
 
-  CompletableFuture<Boolean> delete(String key) {
+  CompletableFuture<Boolean> delete(String key, Executor callbacks) {
     localLoads.running.remove(key);
-    return delete(DeleteRequest.newBuilder().setKey(Nodes.checked(key)), nodes.timeout).thenApply(StoredClient::isDeleted);
+    return delete(DeleteRequest.newBuilder().setKey(Nodes.checked(key)), nodes.timeout, callbacks).thenApply(StoredClient::isDeleted);
   }
 
-  CompletableFuture<DeleteResponse> delete(DeleteRequest.Builder request, long limit) {
-    return nodes.call(getDeleteMethod(), Kind.WRITE, limit, attempt -> request.setAttempt(attempt).build(), response -> List.of());
+  CompletableFuture<DeleteResponse> delete(DeleteRequest.Builder request, long limit, Executor callbacks) {
+    return nodes.call(getDeleteMethod(), Kind.WRITE, limit, attempt -> request.setAttempt(attempt).build(), response -> List.of(), callbacks);
   }
 
-  CompletableFuture<Long> deleteAll(Collection<String> keys) {
+  CompletableFuture<Long> deleteAll(Collection<String> keys, Executor callbacks) {
     keys.forEach(localLoads.running::remove);
     return new Batches<String>(key -> 3 * key.length(), batch -> nodes.call(
         getBatchDeleteMethod(), Kind.REMOVAL, nodes.timeout, attempt -> BatchDeleteRequest.newBuilder().addAllKeys(batch).build(),
-        response -> response.getResultsList().stream().filter(DeleteResult::hasError).map(DeleteResult::getError).toList())
+        response -> response.getResultsList().stream().filter(DeleteResult::hasError).map(DeleteResult::getError).toList(), callbacks)
         .thenApply(response -> response.getResultsList().stream().filter(row -> isDeleted(row.getResponse())).count()))
         .apart(keys, key -> waitingNamespace(Nodes.checked(key)));
   }

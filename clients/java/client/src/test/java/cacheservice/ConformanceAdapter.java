@@ -183,7 +183,7 @@ public class ConformanceAdapter {
     var field = request.getDescriptorForType().findFieldByName("attempt");
     Function<Attempt, Q> attempts = attempt -> field == null ? request : (Q) request.toBuilder().setField(field, attempt).build();
     try {
-      return client.stored.nodes.call(method, Nodes.Kind.WRITE, client.stored.nodes.timeout, attempts, response -> List.of()).join();
+      return client.stored.nodes.call(method, Nodes.Kind.WRITE, client.stored.nodes.timeout, attempts, response -> List.of(), client.stored.nodes.executor).join();
     } catch (CompletionException error) {
       throw (RuntimeException) error.getCause();
     }
