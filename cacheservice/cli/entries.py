@@ -499,7 +499,8 @@ def _print_removed(done: Invalidated, over: float | None, json: bool, **more_jso
 
 
 def _entry_line(tags: bool, entry: EntryInfo, content: bytes | Collection | None = None) -> str:
-    line = f"{printable(entry.key)}\t{entry.value_bytes}\t{entry.ttl_seconds:.12g}\t{entry.version}"
+    ttl = f"{seconds:.12g}" if (seconds := entry.ttl_seconds) else "0"
+    line = f"{printable(entry.key)}\t{entry.value_bytes}\t{ttl}\t{entry.version}"
     if tags:
         line += "\t" + ",".join(map(printable, entry.tags))
     if content is None:

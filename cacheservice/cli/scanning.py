@@ -28,7 +28,7 @@ class Pages:
         return page.entries
 
     async def read_ahead_during(self, texts: Iterable[str]) -> list[str]:
-        """Collects texts that are made one by one, while the node makes the next page.
+        """Makes the texts of a lazy iterable while the node makes the next page.
 
         It returns only after that page has come. Output can block for longer than a call's timeout, as under
         a pager, so no call may be in flight then.
@@ -37,10 +37,7 @@ class Pages:
             return list(texts)
         self._ahead = asyncio.create_task(self._client.scan_page(self._request))
         self._ahead.add_done_callback(consume_exception)  # `next` raises it, unless the command ends before.
-        made = []
-        await asyncio.sleep(0)
-        for text in texts:
-            made.append(text)
-            await asyncio.sleep(0)
+        await asyncio.sleep(0)  # Sends the request.
+        made = list(texts)
         await asyncio.wait([self._ahead])
         return made
