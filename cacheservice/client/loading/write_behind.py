@@ -321,6 +321,13 @@ class WriteBehind:
                 self._failure = pauses = None
             if self._waiters:
                 self._notify()
+            if len(self._order.turns) > 1:
+                await self._until_line_has_passed()
+
+    def _until_line_has_passed(self) -> Awaitable[None]:
+        """Waits for the calls that are lined up now, so that their values share the writer's next call."""
+        last = self._ended_turns + len(self._order.turns)
+        return self._until(lambda: self._ended_turns >= last or not self._order.turns, inf)
 
     def _take_batch(self) -> None:
         for key, seen in _first(self._waiting, self._max_batch):

@@ -225,6 +225,17 @@ async def test_close_writes_what_was_set_before_it(cache: Client) -> None:
     assert written.keys() == set("abcde")
 
 
+async def test_calls_that_wait_together_share_a_call_of_a_fast_writer(cache):
+    batches = []
+
+    async def write(values):
+        batches.append("".join(values))
+
+    async with cache.write_behind(write) as behind:
+        await asyncio.gather(*(behind.set(key, b"v") for key in "abcde"))
+    assert batches == ["a", "bcde"]
+
+
 async def test_flush_does_not_wait_for_later_values(cache: Client) -> None:
     may_write = asyncio.Semaphore(0)
     async with cache.write_behind(lambda _: may_write.acquire(), max_batch=1) as behind:
