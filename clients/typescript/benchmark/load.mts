@@ -1,4 +1,4 @@
-// The callers of `python -m benchmarks typescript`:
+// The callers of `python -m benchmarks near_cache`:
 // node load.mjs cacheservice|ioredis ADDRESS get|set CALLERS [BYTES KEYS]
 // Each line of input is the length of a turn in seconds, and is answered with that turn's figures in JSON.
 
