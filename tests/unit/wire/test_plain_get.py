@@ -32,7 +32,7 @@ def test_a_response_has_all_fields_of_its_result(usual: Any) -> None:
     for rare in [{}, *RARE]:
         result = GetResult(*usual, **rare)
         response: Any = encode.get_in_parts(result)
-        assert (response if rare else pb.GetResponse.FromString(response)) == encode.get(result)
+        assert pb.GetResponse.FromString(response) == encode.get(result)
 
 
 @given(st.text(), st.binary(max_size=6))
