@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -63,6 +65,15 @@ def own_cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     made = patient_cluster(tmp_path, 2)
     yield made
     made.kill()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+def test_a_full_disk_under_the_output_is_a_plain_error(cache, target):
+    cache.set_many({f"cli:{number}": b"" for number in range(1_000)})
+    command = [sys.executable, "-m", "cacheservice", "scan", "cli:", *target]
+    with Path("/dev/full").open("w") as full:
+        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
+    assert (done.returncode, done.stderr) == (1, "error: [Errno 28] No space left on device\n")
 
 
 def test_scan_lists_entries_one_a_line(cache: SyncClient, target: tuple[str, str]) -> None:
