@@ -4,6 +4,9 @@ import java.util.ArrayDeque;
 import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
+import java.util.concurrent.ForkJoinPool;
+import java.util.concurrent.ForkJoinWorkerThread;
+import java.util.concurrent.RejectedExecutionException;
 import java.util.concurrent.locks.LockSupport;
 
 /** Runs the callbacks of one blocking call in the thread that waits for it, so that no third thread has to be woken. */
@@ -33,11 +36,31 @@ final class CallerThread implements Executor {
         } else {
           var task = poll();
           if (task != null) task.run();
-          else if (!future.isDone()) LockSupport.park(this);
+          else if (!future.isDone()) park(future);
         }
       }
     } finally {
       if (wasInterrupted) thread.interrupt();
+    }
+  }
+
+  /** A fork-join pool gets another worker meanwhile, since the load that this caller waits for may need one. */
+  private void park(CompletableFuture<?> future) {
+    if (!(thread instanceof ForkJoinWorkerThread)) {
+      LockSupport.park(this);
+      return;
+    }
+    try {
+      ForkJoinPool.managedBlock(new ForkJoinPool.ManagedBlocker() {
+        @Override public boolean isReleasable() { return future.isDone() || hasTasks(); }
+
+        @Override public boolean block() {
+          if (!isReleasable()) LockSupport.park(CallerThread.this); // Starting a worker may have used up the permit.
+          return true;
+        }
+      });
+    } catch (InterruptedException | RejectedExecutionException error) { // The pool is stopping or full, but a write must not end early.
+      if (!future.isDone() && !hasTasks()) LockSupport.park(this);
     }
   }
 
@@ -48,6 +71,8 @@ final class CallerThread implements Executor {
   }
 
   private synchronized boolean offer(Runnable task) { return !hasLeft && tasks.add(task); }
+
+  private synchronized boolean hasTasks() { return !tasks.isEmpty(); }
 
   private synchronized Runnable poll() { return tasks.poll(); }
 }

@@ -33,13 +33,15 @@ final class Exchange extends ClientCall.Listener<ExchangeResponse> {
   private static final Metadata.Key<String> CLOCK = Metadata.Key.of("cacheservice-clock-ms", Metadata.ASCII_STRING_MARSHALLER);
   /** With more, the node would stop reading, and a read could wait behind slow writes. */
   private static final int MAX_IN_FLIGHT = 64;
+  /** How many responses are requested from gRPC at a time. It counts them down even from {@code Integer.MAX_VALUE}. */
+  private static final int CREDIT = 1_024;
 
   private final ClientCall<ExchangeRequest, ExchangeResponse> stream;
   private final ScheduledExecutorService timer;
   /** By batch id. A call that has expired stays until its response, because the node still counts it. */
   private final Map<Long, Call<?, ?>> inFlight = new HashMap<>();
   private int taken;
-  private long lastId, endedAt;
+  private long lastId, responses, endedAt;
   /** Null until the stream is open. */
   private ClockReading clock;
   /** When the deadlines are checked next, if at all. A timer for each call would wake a thread for each. */
@@ -50,7 +52,7 @@ final class Exchange extends ClientCall.Listener<ExchangeResponse> {
     this.timer = timer;
     stream = channel.newCall(DriverServiceGrpc.getExchangeMethod(), CallOptions.DEFAULT.withExecutor(MoreExecutors.directExecutor()));
     stream.start(this, headers);
-    stream.request(Integer.MAX_VALUE);
+    stream.request(2 * CREDIT);
   }
 
   /** Whether another stream should take the place of this one. */
@@ -85,6 +87,7 @@ final class Exchange extends ClientCall.Listener<ExchangeResponse> {
   @Override public void onMessage(ExchangeResponse response) {
     Call<?, ?> call;
     synchronized (this) {
+      if (++responses % CREDIT == 0) stream.request(CREDIT);
       var reading = new ClockReading(response.hasFlat() ? response.getFlat().getClockMs() : response.getClockMs(), System.nanoTime());
       if (reading.clockMs() > clock.at(reading.receivedAt())) clock = reading;
       call = inFlight.remove(response.hasFlat() ? response.getFlat().getBatchId() : response.getBatchId());

@@ -76,8 +76,11 @@ interface ExchangeForm<R> {
         .setTtlMs(0).setFirst(0).setSecond(0).setThird(0);
   }
 
+  /** Such a key is invalid, and a message above the node's limit would end the stream for all its calls. */
+  private static boolean isHuge(String key) { return key.length() >= MAX_FLAT_BYTES; }
+
   private static ExchangeForm<GetResponse> get(GetRequest request) {
-    if (request.getInLoader()) return null;
+    if (request.getInLoader() || isHuge(request.getKey())) return null;
     return new Flat<>(flat(FLAT_KIND_GET, request.getKey(), Attempt.getDefaultInstance(), ByteString.EMPTY), false, response -> response.hasFlat()
         ? GetResponse.newBuilder().setOutcomeValue(response.getFlat().getOutcome()).setValue(response.getFlat().getValue()).build()
         : row(response.getGet(), 0));
@@ -111,7 +114,7 @@ interface ExchangeForm<R> {
   }
 
   private static ExchangeForm<DeleteResponse> delete(DeleteRequest request) {
-    if (request.hasIfVersion()) return null;
+    if (request.hasIfVersion() || isHuge(request.getKey())) return null;
     return new Flat<>(flat(FLAT_KIND_DELETE, request.getKey(), request.getAttempt(), ByteString.EMPTY), true, response -> {
       if (response.hasOperations()) return response.getOperations().getResults(0).getDelete();
       if (response.hasDelete()) return row(response.getDelete(), 0);
@@ -124,6 +127,7 @@ interface ExchangeForm<R> {
   }
 
   private static ExchangeForm<BatchGetResponse> batchGet(BatchGetRequest request) {
+    if (request.getKeysList().stream().anyMatch(ExchangeForm::isHuge)) return null;
     var columns = GetColumns.newBuilder().addAllKeys(request.getKeysList()).setValuesOnly(true).setInLoader(request.getInLoader());
     return new Columns<>(ExchangeRequest.newBuilder().setGet(columns), response -> {
       var results = BatchGetResponse.newBuilder();
@@ -149,6 +153,7 @@ interface ExchangeForm<R> {
   }
 
   private static ExchangeForm<BatchDeleteResponse> batchDelete(BatchDeleteRequest request) {
+    if (request.getKeysList().stream().anyMatch(ExchangeForm::isHuge)) return null;
     return new Columns<>(ExchangeRequest.newBuilder().setDelete(DeleteColumns.newBuilder().addAllKeys(request.getKeysList())), response -> {
       var results = BatchDeleteResponse.newBuilder();
       for (int i = 0; i < request.getKeysCount(); i++) results.addResults(DeleteResult.newBuilder().setResponse(row(response.getDelete(), i)));

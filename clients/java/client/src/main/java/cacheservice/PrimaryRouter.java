@@ -29,7 +29,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
   private final Channel any;
   private final Function<String, ManagedChannelBuilder<?>> builder;
   private final Consumer<Topology> onUpdate;
-  private final ScheduledExecutorService timer = new ScheduledThreadPoolExecutor(1, task -> {
+  private final ScheduledThreadPoolExecutor timer = new ScheduledThreadPoolExecutor(1, task -> {
     var thread = new Thread(task, "cacheservice-router");
     thread.setDaemon(true);
     return thread;
@@ -48,6 +48,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
     this.any = any;
     this.builder = builder;
     this.onUpdate = onUpdate;
+    timer.setExecuteExistingDelayedTasksAfterShutdownPolicy(false); // A check of deadlines would keep the thread alive.
     timer.scheduleWithFixedDelay(this::refresh, 0, 2, SECONDS);
     timer.scheduleWithFixedDelay(this::probe, SLOW_MS, SLOW_MS, MILLISECONDS);
   }

@@ -119,6 +119,63 @@ class ExchangeTest {
     }
   }
 
+  @Test void aHugeKeyStaysOffTheStreamWhichItWouldEnd() {
+    var huge = "k".repeat(ExchangeForm.MAX_FLAT_BYTES);
+    assertNull(ExchangeForm.of(ExchangeForm.GET_VALUE, GetRequest.newBuilder().setKey(huge).build()));
+    assertNull(ExchangeForm.of(getDeleteMethod(), DeleteRequest.newBuilder().setKey(huge).build()));
+    assertNull(ExchangeForm.of(getBatchGetMethod(), BatchGetRequest.newBuilder().addKeys(key).addKeys(huge).build()));
+    assertNull(ExchangeForm.of(getBatchDeleteMethod(), BatchDeleteRequest.newBuilder().addKeys(key).addKeys(huge).build()));
+  }
+
+  @Test void theStreamKeepsAskingForResponses() throws Exception {
+    var requests = new CopyOnWriteArrayList<Integer>();
+    var counted = new Exchange(ClientInterceptors.intercept(channel, new ClientInterceptor() {
+      @Override public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+        return new ForwardingClientCall.SimpleForwardingClientCall<>(next.newCall(method, options)) {
+          @Override public void request(int messages) {
+            requests.add(messages);
+            super.request(messages);
+          }
+        };
+      }
+    }), new Metadata(), timer);
+    for (int answered = 0; answered < 2_500; Thread.yield()) {
+      var call = counted.newCall(ExchangeForm.GET_VALUE, read, options, new Exchange.Permission(0, isSent -> {}));
+      if (call != null && ClientCalls.futureUnaryCall(call, read).get() != null) answered++;
+    }
+    assertTrue(requests.size() > 1, "any single number runs out: " + requests);
+  }
+
+  @Test void closingEndsTheTimerThatChecksDeadlines() throws Exception {
+    var before = Thread.getAllStackTraces().keySet();
+    List<Thread> timers;
+    try (var client = Fixtures.client()) {
+      var permitted = options.withOption(Exchange.PERMISSION, lasting(50 * SECOND));
+      var deletion = DeleteRequest.newBuilder().setKey(key).build();
+      while (sent.isEmpty()) ClientCalls.futureUnaryCall(client.stored.nodes.router.newCall(getDeleteMethod(), permitted), deletion).get();
+      timers = Thread.getAllStackTraces().keySet().stream().filter(each -> !before.contains(each) && each.getName().equals("cacheservice-router")).toList();
+    }
+    timers.get(0).join(10_000);
+    assertFalse(timers.get(0).isAlive());
+  }
+
+  @Test void aCallerThatWaitsInAForkJoinPoolLeavesRoomForTheLoader() throws Exception {
+    var pool = new ForkJoinPool(1);
+    var entry = EntryOptions.of(ValueCodec.text());
+    try (var client = Fixtures.client(); var claim = client.claim(key, entry)) {
+      var isRunning = new CountDownLatch(1);
+      var waiting = CompletableFuture.supplyAsync(() -> {
+        isRunning.countDown();
+        return client.getOrLoad(key, entry, () -> "second load");
+      }, pool);
+      isRunning.await();
+      pool.execute(() -> claim.fill("row"));
+      assertEquals("row", waiting.get(10, SECONDS));
+    } finally {
+      pool.shutdownNow();
+    }
+  }
+
   @Test void aThreadThatHasLeftPassesItsCallbacksOn() {
     var passedOn = new ArrayList<Runnable>();
     var thread = new CallerThread(passedOn::add);
