@@ -35,11 +35,14 @@ final class Exchange extends ClientCall.Listener<ExchangeResponse> {
   private static final int MAX_IN_FLIGHT = 64;
   /** How many responses are requested from gRPC at a time. It counts them down even from {@code Integer.MAX_VALUE}. */
   private static final int CREDIT = 1_024;
+  /** A stream stays on its connection when the node asks for a new one, and so would keep a certificate that was replaced. */
+  static final long MAX_AGE = 10 * SECOND;
 
   private final ClientCall<ExchangeRequest, ExchangeResponse> stream;
   private final ScheduledExecutorService timer;
   /** By batch id. A call that has expired stays until its response, because the node still counts it. */
   private final Map<Long, Call<?, ?>> inFlight = new HashMap<>();
+  private final long openedAt = System.nanoTime();
   private int taken;
   private long lastId, responses, endedAt;
   /** Null until the stream is open. */
@@ -56,7 +59,7 @@ final class Exchange extends ClientCall.Listener<ExchangeResponse> {
   }
 
   /** Whether another stream should take the place of this one. */
-  synchronized boolean isSpent() { return hasEnded && System.nanoTime() - endedAt > SECOND; }
+  synchronized boolean isSpent(long now) { return hasEnded ? now - endedAt > SECOND : now - openedAt > MAX_AGE; }
 
   /** Returns null if the stream cannot take the call. Otherwise the call must be started and half-closed. */
   <Q, R> ClientCall<Q, R> newCall(MethodDescriptor<Q, R> method, Q request, CallOptions options, Permission permission) {

@@ -222,10 +222,11 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       return headers;
     }
 
-    /** Opens the stream when it is first needed, and again after it has ended. */
+    /** Opens the stream when it is first needed, and again when it has ended or is old. */
     synchronized Exchange exchange() {
-      if (exchange == null || exchange.isSpent()) exchange = new Exchange(channel, headers(), timer);
-      return exchange;
+      if (exchange != null && !exchange.isSpent(System.nanoTime())) return exchange;
+      if (exchange != null) exchange.retire();
+      return exchange = new Exchange(channel, headers(), timer);
     }
 
     synchronized void shutdown() {

@@ -119,6 +119,13 @@ class ExchangeTest {
     }
   }
 
+  @Test void anOldStreamGivesWaySoThatANewConnectionIsUsed() {
+    onceOpen(ExchangeForm.GET_VALUE, read, SECOND);
+    long now = System.nanoTime();
+    assertFalse(exchange.isSpent(now - Exchange.MAX_AGE));
+    assertTrue(exchange.isSpent(now + Exchange.MAX_AGE));
+  }
+
   @Test void aHugeKeyStaysOffTheStreamWhichItWouldEnd() {
     var huge = "k".repeat(ExchangeForm.MAX_FLAT_BYTES);
     assertNull(ExchangeForm.of(ExchangeForm.GET_VALUE, GetRequest.newBuilder().setKey(huge).build()));
