@@ -191,7 +191,7 @@ class FlatPeerRequest:
         out.append(0xAA)
         out.append(0x01)
         size = _delimited_bytes(key) + _delimited_bytes(self.value)
-        _write_length(out, _PEER_REQUEST_BYTES + size + 1)
+        append_varint(out, _PEER_REQUEST_BYTES + size + 1)
         _write_unsigned(out, 0x09, self.request_id)
         _write_unsigned32(out, 0x15, self.timeout_ms)
         _write_unsigned(out, 0x19, self.term)
@@ -310,7 +310,7 @@ def write_fields(fields: list[tuple[bytes, bytes]]) -> bytes:
     for name, value in fields:
         out.append(0x12)
         name_bytes = 1 + _delimited_bytes(name) if name else 0
-        _write_length(out, name_bytes + (1 + _delimited_bytes(value) if value else 0))
+        append_varint(out, name_bytes + (1 + _delimited_bytes(value) if value else 0))
         if name:
             _write_delimited(out, 0x0A, name)
         if value:
@@ -376,7 +376,7 @@ def _begin(tag: int, size: int) -> BytesWriter:
     """Begins a message whose field `flat` has `size` bytes."""
     out = BytesWriter()
     out.append(tag)
-    _write_length(out, size)
+    append_varint(out, size)
     return out
 
 
@@ -503,7 +503,7 @@ def write_delete_response(outcome: int, version: int) -> bytes:
 def _write_varint(out: BytesWriter, tag: int, number: int) -> None:
     if number:
         out.append(tag)
-        _write_length(out, number)
+        append_varint(out, number)
 
 
 def _write_seconds(out: BytesWriter, tag: int, milliseconds: int) -> None:
@@ -515,7 +515,7 @@ def _write_seconds(out: BytesWriter, tag: int, milliseconds: int) -> None:
 def _end(out: BytesWriter, tag: int, value: bytes) -> bytes:
     """Returns the message with its last field, which is copied only once."""
     out.append(tag)
-    _write_length(out, len(value))
+    append_varint(out, len(value))
     return out.getvalue() + value
 
 
@@ -536,15 +536,15 @@ def _write_signed(out: BytesWriter, tag: int, number: int) -> None:
 
 def _write_delimited(out: BytesWriter, tag: int, content: bytes) -> None:
     out.append(tag)
-    _write_length(out, len(content))
+    append_varint(out, len(content))
     out.write(content)
 
 
-def _write_length(out: BytesWriter, length: int) -> None:
-    while length > 0x7F:
-        out.append(length & 0x7F | 0x80)
-        length >>= 7
-    out.append(length)
+def append_varint(out: BytesWriter, number: int) -> None:
+    while number > 0x7F:
+        out.append(number & 0x7F | 0x80)
+        number >>= 7
+    out.append(number)
 
 
 def _delimited_bytes(content: bytes) -> int:

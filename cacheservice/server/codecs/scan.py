@@ -25,6 +25,7 @@ from cacheservice.store.entry import (
     value_start,
     version_of,
 )
+from cacheservice.wire.flat import append_varint
 from cacheservice.wire.format import tag, varint
 
 _STEP_BYTES: Final = 128 * 1024
@@ -170,7 +171,4 @@ def _write_seconds(out: BytesWriter, field: bytes, ms: int) -> None:
 
 def _write_number(out: BytesWriter, field: bytes, number: int) -> None:
     out.write(field)
-    while number > 0x7F:
-        out.append(number & 0x7F | 0x80)
-        number >>= 7
-    out.append(number)
+    append_varint(out, number)
