@@ -313,12 +313,7 @@ class Primary:
                 room.is_full = isinstance(error, AnswerTooLarge)
                 applied.has_postponed = applied.has_postponed or isinstance(error, Postponed)
             applied.results.append(result)
-            is_done = isinstance(result, TransactionResult) and not self._needs_commit()
-            if (
-                len(applied.changes) == changes_before
-                and not is_done
-                and self._needs_confirmation(operation, result)
-            ):
+            if len(applied.changes) == changes_before and self._needs_confirmation(operation, result):
                 self._add_confirmations(applied, position)
         applied.charge += room.used - room.written
         return self._after_recalls(applied.budget, applied.operations, self._commit_results(applied))
@@ -365,13 +360,8 @@ class Primary:
         if applied.changes and len(operation.keys) >= max_keys:
             raise too_large()
         max_bytes = room.limit - room.used if position else self.max_response_bytes
-        # Only its coordinator repeats a transaction, and only if it has had to wait for the result.
-        is_final = applied.budget.hops_left == MAX_HOPS and operation.first_sent_at is None
-        is_final = is_final and not (self._needs_commit() or self.barrier.is_on)
-        result, changes = self.transactions.execute(
-            operation, refusal, max_bytes, self.observer, max_keys, is_final
-        )
-        if is_final or not changes:
+        result, changes = self.transactions.execute(operation, refusal, max_bytes, self.observer, max_keys)
+        if not changes:
             return result
         for change in changes:
             applied.add(position, change)

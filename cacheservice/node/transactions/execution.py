@@ -42,13 +42,11 @@ def execute(
     max_keys: int = MAX_BATCH,
     on_script_error: OnScriptError | None = None,
     before_page: BeforePage | None = None,
-    is_final: bool = False,
 ) -> tuple[Success, list[Change]]:
     """Returns the result and the changes to commit. If it raises, nothing has changed.
 
     Raises AnswerTooLarge if the two exceed `room` bytes, but would fit into a message of their own.
     So does a script that uses more than `max_keys`. `run` replaces `Transaction.run`.
-    No other attempt follows one that `is_final`, so that leaves no completion record.
     """
     keyspace: Keyspace
     is_retry = operation.first_sent_at is not None
@@ -77,8 +75,7 @@ def execute(
         size += ROW_BYTES + len(key) + item.size
     if size > room:
         raise transaction_too_large(size, keyspace.max_bytes) if size > keyspace.max_bytes else too_large()
-    has_record = operation.request_id != 0 and not is_final
-    is_large_write = has_record and result.size >= LARGE_RESULT_BYTES and len(keyspace.staged) > 0
+    is_large_write = result.size >= LARGE_RESULT_BYTES and len(keyspace.staged) > 0
     if is_large_write and not shard.completions.has_room_for_large_pop(operation, keyspace.now):
         raise Postponed(TOO_MANY_POPS, resource=POPPED_ELEMENTS)
     if not operation.writes:
@@ -86,17 +83,9 @@ def execute(
     version = shard.next_version()
     changes = _commit(shard, operation, keyspace, version)
     # An attempt that changed nothing needs a record only to stop an earlier one that is still on its way.
-    if has_record and (keyspace.staged or operation.first_sent_at is not None):
-        response = pack_result(result)
-        _record(
-            shard,
-            operation,
-            changes,
-            response + undeclared if undeclared else response,
-            version,
-            keyspace.now,
-        )
-    elif not is_final:
+    if operation.request_id and (keyspace.staged or operation.first_sent_at is not None):
+        _record(shard, operation, changes, pack_result(result) + undeclared, version, keyspace.now)
+    else:
         for change in changes:
             change.attach(shard.completions.unchanged(change.key, keyspace.now))
     return result, changes
@@ -144,9 +133,8 @@ def _commit(shard: Shard, operation: Transaction, keyspace: Keyspace, version: i
     if len(staged) < len(operation.writes):
         missed = _stage_deletions(shard, operation, keyspace)
         for key in operation.writes:
-            if (
-                key not in staged
-            ):  # Storing an entry counts as a use, and so has reading one of the other keys.
+            # Storing an entry counts as a use, and so has reading one of the other keys.
+            if key not in staged:
                 shard.store.use(key)
     entries = {
         key: _packed(shard, key, item, version, keyspace)

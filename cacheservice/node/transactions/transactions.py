@@ -44,13 +44,11 @@ class Transactions:
         room: int,
         observer: CommitObserver,
         max_keys: int,
-        is_final: bool,
     ) -> tuple[Result, list[Change]]:
         """Returns the result and the changes to commit. If it raises, nothing has changed.
 
         Raises Postponed if the transaction has to wait, and AnswerTooLarge if it needs more than `room`
         bytes, or a script more than `max_keys` keys. `refusal` is the present `Ownership.refusal`.
-        `is_final` says that no other attempt of the transaction is on its way, or will follow.
         """
         if refusal is not None and (operation.writes or self._ownership.has_too_few_members):
             raise refusal
@@ -86,7 +84,6 @@ class Transactions:
                 max_keys,
                 self.on_script_error,
                 self.before_page,
-                is_final,
             )
         finally:
             self.time_share.record(operation.key, began, self._clock.now_ms())

@@ -72,26 +72,17 @@ async def test_the_replies_are_those_of_single_commands(
             assert await together.pipeline(*commands) == [await alone(command) for command in commands]
 
 
-async def test_a_retry_gets_the_replies_of_its_first_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with redis_cluster(2) as cluster:
-        gateway, redis = gateway_of(cluster.servers["n1"]), await cluster.connect()
-        pipeline = transaction.build([[b"incr", b"a"]] * 3, 2, 0, is_pipeline=True)
-        for seconds in (-1.0, 3_600.0):
-            monkeypatch.setattr(transaction, "PIPELINE_SECONDS", seconds)
-            [result] = await resolve(gateway.execute(Caller(""), [pipeline], None))
-            assert isinstance(result, TransactionResult)
-            assert result.response == [b":1\r\n"]
-        assert await redis("GET a") == b"1"
-
-
-@pytest.mark.parametrize(("nodes", "copies"), [(1, 1), (2, 1), (2, 2)])
-async def test_a_result_is_kept_only_if_its_command_may_be_retried(nodes, copies):
-    async with redis_cluster(nodes, replication_factor=copies) as cluster:
-        redis, keys = await cluster.connect(), [f"k{n}" for n in range(20)]
-        assert await redis.pipeline(*[f"INCR {key}" for key in keys]) == [1] * len(keys)
-        kept = {key for name in cluster.servers for key in cluster.node(name).shard.completions.histories}
-        forwarded = {key for key in keys if not cluster.node("n1").ownership.is_primary(key)}
-        assert kept == (set(keys) if copies > 1 else forwarded)
+async def test_a_retry_gets_the_replies_of_its_first_attempt(
+    cluster: RedisCluster, redis: RedisClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gateway = gateway_of(cluster.servers["n1"])
+    pipeline = transaction.build([[b"incr", b"a"]] * 3, 2, 0, is_pipeline=True)
+    for seconds in (-1.0, 3_600.0):
+        monkeypatch.setattr(transaction, "PIPELINE_SECONDS", seconds)
+        [result] = await resolve(gateway.execute(Caller(""), [pipeline], None))
+        assert isinstance(result, TransactionResult)
+        assert result.response == [b":1\r\n"]
+    assert await redis("GET a") == b"1"
 
 
 async def test_a_write_without_room_fails_alone() -> None:
@@ -110,7 +101,7 @@ async def test_a_write_without_room_fails_alone() -> None:
 
 
 async def test_long_replies_to_reads_are_not_kept_for_retries() -> None:
-    async with redis_cluster(2, max_message_bytes="128KiB", max_value_bytes="60KiB") as cluster:
+    async with redis_cluster(max_message_bytes="128KiB", max_value_bytes="60KiB") as cluster:
         redis, value = await cluster.connect(), bytes(50_000)
         replies = await redis.pipeline(["SET", "a", value], *["GET a", "APPEND a x"] * 4)
         assert replies == [b"OK", *[each for n in range(4) for each in (value + b"x" * n, 50_001 + n)]]
