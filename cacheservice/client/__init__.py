@@ -15,11 +15,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from cacheservice.client.client import Client
-from cacheservice.client.collections.collection import CollectionWrite, Incremented, MembersWrite, Popped
-from cacheservice.client.collections.hash import Hash
-from cacheservice.client.collections.list import ValueList
-from cacheservice.client.collections.set import UnsortedSet
-from cacheservice.client.collections.sorted_set import SortedSet
 from cacheservice.client.export import Export, Partition, SyncExport
 from cacheservice.client.loading.load import recently_changed
 from cacheservice.client.locks import Lock
@@ -40,6 +35,11 @@ from cacheservice.client.values.typed import PydanticCodec
 from cacheservice.util.certificates import Tls
 
 if TYPE_CHECKING:
+    from cacheservice.client.collections.collection import CollectionWrite, Incremented, MembersWrite, Popped
+    from cacheservice.client.collections.hash import Hash
+    from cacheservice.client.collections.list import ValueList
+    from cacheservice.client.collections.set import UnsortedSet
+    from cacheservice.client.collections.sorted_set import SortedSet
     from cacheservice.client.sync.client import SyncClient
     from cacheservice.client.sync.generated import SyncHash, SyncSortedSet, SyncUnsortedSet, SyncValueList
     from cacheservice.client.sync.locks import SyncLock
@@ -93,13 +93,18 @@ __all__ = [
 ]
 
 _DEFERRED = {
+    "collections.collection": ("CollectionWrite", "Incremented", "MembersWrite", "Popped"),
+    "collections.hash": ("Hash",),
+    "collections.list": ("ValueList",),
+    "collections.set": ("UnsortedSet",),
+    "collections.sorted_set": ("SortedSet",),
     "sync.client": ("SyncClient",),
     "sync.generated": ("SyncHash", "SyncSortedSet", "SyncUnsortedSet", "SyncValueList"),
     "sync.locks": ("SyncLock",),
     "sync.topics": ("SyncSubscription",),
     "topics": ("Subscription", "TopicGap", "TopicMessage"),
 }
-"""The names that `Client` does not need, by module. They are imported at their first use."""
+"""The names that a new `Client` does not need, by module. They are imported at their first use."""
 
 if not TYPE_CHECKING:  # A type checker would accept any name.
 

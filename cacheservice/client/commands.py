@@ -44,8 +44,8 @@ from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.deadlines import Metadata
 from cacheservice.client.cluster.nodes import Nodes, is_inconclusive
 from cacheservice.client.cluster.placement import Placement
-from cacheservice.client.collections.collection import name_of
-from cacheservice.client.collections.list import Pops
+from cacheservice.client.collections.pops import Pops
+from cacheservice.client.collections.requests import name_of
 from cacheservice.client.flushing import describe, require_filters, send_flush
 from cacheservice.client.invalidations import CACHED_KEYS, FailedInvalidations, Invalidation
 from cacheservice.client.loading.load import ENCLOSING, in_loader

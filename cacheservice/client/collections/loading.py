@@ -7,7 +7,7 @@ from typing import Any
 
 from cacheservice.client.batching.batch import LeasedRead, Operation
 from cacheservice.client.batching.operations import RpcOperation
-from cacheservice.client.collections.collection import EXISTS, request_in
+from cacheservice.client.collections.requests import EXISTS, request_in
 from cacheservice.client.loading.backend import Fill, FillOutcome, ValueBackend
 from cacheservice.client.loading.single_flight import SingleFlight
 from cacheservice.driver.v1 import driver_pb2

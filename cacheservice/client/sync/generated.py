@@ -32,7 +32,6 @@ from cacheservice.client.batching.operations import (
 from cacheservice.client.cluster.channel import MAX_MESSAGE_BYTES
 from cacheservice.client.collections.collection import (
     _LOADED,
-    EXISTS,
     PAGE_SIZE,
     CollectionWrite,
     Incremented,
@@ -46,14 +45,13 @@ from cacheservice.client.collections.collection import (
     _Contents,
     _load_options,
     added_by,
-    apply_write_options,
     checked_count,
     removed_by,
-    request_in,
     state_of,
 )
 from cacheservice.client.collections.hash import _ANY_NAME
 from cacheservice.client.collections.list import _BEYOND_THE_END
+from cacheservice.client.collections.requests import EXISTS, apply_write_options, request_in
 from cacheservice.client.collections.sorted_set import _MAX_RANKS, _RULES, OnlyIf, _between, _sliced
 from cacheservice.client.commands import (
     _MISSING,

@@ -12,6 +12,7 @@ import pytest
 from cacheservice.testing import LocalCluster
 
 HEAVY = {
+    "cacheservice.client.collections.collection",
     "cacheservice.client.loading.decorator",
     "cacheservice.client.sync",
     "cacheservice.client.topics",
