@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Generic, Self
 
+from cacheservice.client.batching.batch import new_tuple
 from cacheservice.client.values.arguments import checked_text
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.results import EntryInfo
@@ -23,7 +24,7 @@ def first_request(prefix: str, include_values: bool) -> pb.ScanRequest:
 
 
 def _all_entries(page: driver_pb2.ScanResponse) -> Iterable[driver_pb2.EntryInfo]:
-    return page.entries
+    return page.entries[:]
 
 
 class _Pages(Generic[Value]):
@@ -33,7 +34,7 @@ class _Pages(Generic[Value]):
     """
 
     def __init__(self, prefix: str, include_values: bool, values: Values[Value]) -> None:
-        self._values = values
+        self._values, self._include_values = values, include_values
         self._request = first_request(prefix, include_values)
         self._token: str | None = ""
         self._entries: deque[driver_pb2.EntryInfo] = deque()
@@ -59,23 +60,26 @@ class _Pages(Generic[Value]):
         self.unreachable = tuple(page.unreachable)
 
     def _entry_info(self, entry: driver_pb2.EntryInfo) -> EntryInfo[Value]:
-        has_value = entry.HasField("value") and not (entry.absent or entry.collection)
-        return EntryInfo(
-            entry.key,
+        key, absent, collection, expired = entry.key, entry.absent, entry.collection, entry.expired_seconds
+        has_value = self._include_values and entry.HasField("value") and not (absent or collection)
+        fields = (
+            key,
             entry.value_bytes,
             entry.version,
-            entry.ttl_seconds or (0.0 if entry.expired_seconds else None),
+            entry.ttl_seconds or (0.0 if expired else None),
             entry.age_seconds,
             entry.stale_seconds,
             entry.load_seconds,
-            tuple(entry.tags),
-            entry.absent,
-            self._values.read(entry.key, entry.value, None) if has_value else None,
-            entry.collection,
+            tuple(tags[:]) if (tags := entry.tags) else (),
+            absent,
+            self._values.read(key, entry.value, None) if has_value else None,
+            collection,
             entry.held_bytes,
-            entry.expired_seconds,
+            expired,
             entry.element_count,
         )
+        info: EntryInfo[Value] = new_tuple(EntryInfo, fields)
+        return info
 
 
 class Scan(_Pages[Value]):

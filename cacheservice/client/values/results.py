@@ -112,8 +112,7 @@ class Warmed(NamedTuple):
     """The errors of the first 1,000 keys that failed."""
 
 
-@dataclass(frozen=True, slots=True)
-class EntryInfo(Generic[Value]):
+class EntryInfo(NamedTuple, Generic[Value]):
     """An entry in a scan. Durations are in seconds."""
 
     key: str
