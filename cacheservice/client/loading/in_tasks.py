@@ -110,7 +110,7 @@ class AsyncReadThrough(ReadThrough):
                 finally:
                     del self._loaders[scope]
         except Exception as error:
-            if scope.expired() or (_count_cancellations() > cancellations and not _comes_from_group(error)):
+            if scope.expired() or _count_cancellations() > cancellations:
                 raise asyncio.CancelledError from error
             raise
         if scope.expired() or _count_cancellations() > cancellations:
@@ -183,8 +183,3 @@ def _count_cancellations() -> int:
     """Returns the number of pending cancellations of the current task."""
     task = asyncio.current_task()
     return task.cancelling() if task else 0
-
-
-def _comes_from_group(error: BaseException | None) -> bool:
-    """Whether the error is an exception group, or was raised while one was handled."""
-    return error is not None and (isinstance(error, ExceptionGroup) or _comes_from_group(error.__context__))

@@ -205,7 +205,7 @@ async def test_a_caller_that_goes_away_takes_nobody_with_it(cache: Client, backg
     assert len(origin.calls) == (1 if background else 2)
 
 
-@pytest.mark.parametrize("ending", ["cancelled", "value", "error"])
+@pytest.mark.parametrize("ending", ["cancelled", "value", "error", "group"])
 @pytest.mark.parametrize("also_waits", [False, True])
 async def test_a_cancelled_call_outlasts_its_loader_and_discards_the_result(
     connect: Connect, ending: str, also_waits: bool
@@ -221,6 +221,8 @@ async def test_a_cancelled_call_outlasts_its_loader_and_discards_the_result(
         except asyncio.CancelledError:
             await all_wait()  # As for a rollback.
             session.append("returned")
+            if ending == "group":
+                raise ExceptionGroup("queries", [OSError("closed")]) from None
             if ending != "value":
                 raise (OSError("closed") if ending == "error" else asyncio.CancelledError) from None
         return {"a": b"late"}
