@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final, NoReturn, TypeVar
 
 import typer
 
+from cacheservice.cli.blocked_output import interruptible_output
 from cacheservice.errors import CacheServiceError, Unavailable
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.util.address import split_address, split_list
@@ -94,7 +95,8 @@ def run(work: Awaitable[T], flag: str = "--target") -> T:
     """
 
     async def awaited() -> T:
-        return await work
+        with interruptible_output():
+            return await work
 
     try:
         return asyncio.run(awaited())

@@ -9,6 +9,7 @@ from typing import Annotated, Any, NamedTuple
 import typer
 from google.protobuf.message import Message
 
+from cacheservice.cli.blocked_output import interruptible_output
 from cacheservice.cli.connecting import (
     TIMEOUT_SECONDS,
     exit_if_incomplete,
@@ -93,7 +94,8 @@ def stats(
     """Show hit ratio, memory use and any problems. The exit code is 1 if a node did not respond."""
     status = run(status_of_targets(split_targets(target)))
     try:
-        _print_stats(target, status, json=json, counters=counters)
+        with interruptible_output():
+            _print_stats(target, status, json=json, counters=counters)
     finally:
         if not json:
             print_problems(status)

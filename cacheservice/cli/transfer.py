@@ -17,6 +17,7 @@ from typing import Annotated, Any, Final, NamedTuple, Protocol
 
 import typer
 
+from cacheservice.cli.blocked_output import exit_if_output_blocks
 from cacheservice.cli.connecting import TIMEOUT_SECONDS, AllNodes, fetch_topology, open_client, with_tls_flags
 from cacheservice.cli.early_signals import exit_on_signals
 from cacheservice.cli.evictions import EvictionCheck, Verdict
@@ -474,6 +475,7 @@ def stop_on_signals(stop: Callable[[], None]) -> None:
     loop = asyncio.get_running_loop()
 
     def handle(number: int) -> None:
+        exit_if_output_blocks(number)
         stop()
         loop.remove_signal_handler(number)
         if number == signal.SIGTERM:

@@ -126,7 +126,7 @@ class Backup:
                     break
         finally:
             await _abandon([] if ahead is None else [ahead])
-        writer.finish()
+        await asyncio.to_thread(writer.finish)
         self.size = writer.size
 
     async def _paced_page(self, request: pb.ScanRequest) -> tuple[BackupPage, str]:
