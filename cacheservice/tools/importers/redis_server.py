@@ -23,7 +23,8 @@ from cacheservice.tools.importers.packing import (
     packed_set,
     packed_sorted_set,
 )
-from cacheservice.tools.importers.rdb import UnknownType, UnreadableRdb, parse_dump
+from cacheservice.tools.importers.rdb import UnknownType, parse_dump
+from cacheservice.tools.importers.rdb_encodings import UnreadableRdb
 from cacheservice.tools.importers.redis_connection import (
     SLOTS,
     AnyRedis,

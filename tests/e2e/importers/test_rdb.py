@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.tools.importers.lzf import decompress
-from cacheservice.tools.importers.rdb import UnreadableRdb, check
+from cacheservice.tools.importers.rdb import check
+from cacheservice.tools.importers.rdb_encodings import UnreadableRdb
 from cacheservice.tools.importers.source import SourceFailed, SourceValue
 from tests.e2e.importers.contents import collections_among, field_times, unpacked
 from tests.e2e.importers.rdb_files import NOW_MS, SAMPLES, WALL_MS, opened, read

@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cacheservice.tools.importers.packing import UnsupportedValue
-from cacheservice.tools.importers.rdb import COLLECTION_TYPES, UnreadableRdb, parse_dump
+from cacheservice.tools.importers.rdb import COLLECTION_TYPES, parse_dump
+from cacheservice.tools.importers.rdb_encodings import UnreadableRdb
 from cacheservice.tools.importers.source import TOO_LARGE, SourceValue
 from tests.e2e.importers.contents import Contents, unpacked
 
