@@ -136,7 +136,7 @@ class Backup:
     async def _add(self, writer: BackupWriter, page: BackupPage) -> None:
         tokens = list(filter(None, map(attrgetter("pieces_token"), page.entries)))
         if tokens:
-            page = BackupPage(page.wall_ms, [entry for entry in page.entries if not entry.pieces_token])
+            page = BackupPage.of(page.wall_ms, [entry for entry in page.entries if not entry.pieces_token])
         await asyncio.to_thread(writer.add, page)
         for token in tokens:
             await self._add_pieces(writer, token)
@@ -155,7 +155,8 @@ class Backup:
             wall_ms = self._clock.wall_ms()
             page = await call_with_retries(partial(self._client.scan_page, request))
             if not page.unreachable:
-                return BackupPage(wall_ms, page.entries), page.next_page_token
+                token, page.next_page_token = page.next_page_token, ""
+                return BackupPage(wall_ms, page), token
             if time.monotonic() >= give_up_at:
                 raise IncompleteBackup(f"the entries of {', '.join(page.unreachable)} could not all be read")
             await asyncio.sleep(_POLL_SECONDS)
@@ -256,7 +257,8 @@ class Restore:
 
     async def _restore_large(self, start: Mark) -> None:
         """Restores the collection whose first piece is at `start`."""
-        wall_ms, [entry] = await asyncio.to_thread(next, self._backup.pages(start))
+        page = await asyncio.to_thread(next, self._backup.pages(start))
+        wall_ms, [entry] = page.wall_ms, page.entries
         entry.value = b""
         await self._pacer.wait(1)
 
@@ -409,7 +411,16 @@ class BackupPage(NamedTuple):
 
     wall_ms: int
     """The moment from which the entries' times to live count, in milliseconds since 1970."""
-    entries: Sequence[driver_pb2.EntryInfo]
+    response: driver_pb2.ScanResponse
+    """It has nothing but entries. Copying them into another message takes ten times as long as saving it."""
+
+    @classmethod
+    def of(cls, wall_ms: int, entries: Iterable[driver_pb2.EntryInfo]) -> BackupPage:
+        return cls(wall_ms, driver_pb2.ScanResponse(entries=entries))
+
+    @property
+    def entries(self) -> Sequence[driver_pb2.EntryInfo]:
+        return self.response.entries
 
 
 class Mark(NamedTuple):
@@ -436,7 +447,7 @@ class BackupWriter:
         self._write(_HEADER, json.dumps(header._asdict()).encode())
 
     def add(self, page: BackupPage) -> None:
-        self._write(_PAGE, driver_pb2.ScanResponse(entries=page.entries).SerializeToString(), page.wall_ms)
+        self._write(_PAGE, page.response.SerializeToString(), page.wall_ms)
         is_piece = len(page.entries) == 1 and page.entries[0].HasField("piece")
         self.entries += page.entries[0].piece.last if is_piece else len(page.entries)
 
@@ -472,7 +483,7 @@ class BackupReader:
         for kind, wall_ms, data in self._records(start):
             if kind == _PAGE:
                 try:
-                    yield BackupPage(wall_ms, driver_pb2.ScanResponse.FromString(_decompress(data)).entries)
+                    yield BackupPage(wall_ms, driver_pb2.ScanResponse.FromString(_decompress(data)))
                 except DecodeError:
                     raise UnusableBackup("it is damaged: a page cannot be decoded") from None
 

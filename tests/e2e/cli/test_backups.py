@@ -168,7 +168,7 @@ def test_times_to_live_have_gone_on(single: ProcessCluster, cache: SyncClient, t
         pb.EntryInfo(key="absent", absent=True, ttl_seconds=1_600),
     ]
     (path := tmp_path / "old").write_bytes(
-        backup_of(BackupPage(SystemClock().wall_ms() - 1_000_000, entries))
+        backup_of(BackupPage.of(SystemClock().wall_ms() - 1_000_000, entries))
     )
     assert restored(path, single).items() >= {"restored": 2, "expired": 2}.items()
     found = {entry.key: entry for entry in cache.scan()}
@@ -183,12 +183,14 @@ def test_entries_that_a_smaller_cluster_lacks_are_counted(
 ) -> None:
     path, value = tmp_path / "large", Random(1).randbytes(500_000)
     path.write_bytes(
-        backup_of(BackupPage(0, [pb.EntryInfo(key="huge", value=value * 3), pb.EntryInfo(key="tiny")]))
+        backup_of(BackupPage.of(0, [pb.EntryInfo(key="huge", value=value * 3), pb.EntryInfo(key="tiny")]))
     )
     figures = restored(path, single, code=1)
     assert (figures["restored"], list(figures["missing"].values())) == (1, [{"count": 1, "example": "huge"}])
     assert [entry.key for entry in cache.scan()] == ["tiny"]
-    path.write_bytes(backup_of(BackupPage(0, [pb.EntryInfo(key=f"{key}", value=value) for key in range(50)])))
+    path.write_bytes(
+        backup_of(BackupPage.of(0, [pb.EntryInfo(key=f"{key}", value=value) for key in range(50)]))
+    )
     assert restored(path, single)["evicted"] > 0
 
 
@@ -197,7 +199,7 @@ def test_a_restore_fails_only_for_evicted_entries_that_cannot_be_loaded_again(tm
     with ProcessCluster(1, max_memory="16MiB", data_dir=tmp_path, namespaces=namespaces) as cluster:
 
         def restore(keys: list[str], *flags: str) -> Result:
-            content = backup_of(*(BackupPage(0, [pb.EntryInfo(key=key, value=value)]) for key in keys))
+            content = backup_of(*(BackupPage.of(0, [pb.EntryInfo(key=key, value=value)]) for key in keys))
             return invoke("restore", "-", *flags, cluster=cluster, stdin=content)
 
         done = restore([*(f"page{number}:1" for number in range(220)), "session:last"], "--json")
@@ -241,9 +243,9 @@ def test_an_existing_file_is_replaced_only_on_request_by_a_complete_one(
 
 
 def test_a_partial_or_changed_backup_is_refused() -> None:
-    pages = [BackupPage(5, [pb.EntryInfo(key=key, value=b"1")]) for key in "ab"]
+    pages = [BackupPage.of(5, [pb.EntryInfo(key=key, value=b"1")]) for key in "ab"]
     whole = backup_of(*pages)
-    assert [(page.wall_ms, list(page.entries)) for page in BackupReader(io.BytesIO(whole)).pages()] == pages
+    assert list(BackupReader(io.BytesIO(whole)).pages()) == pages
     parts = [whole[:start] + whole[end:] for end in range(len(whole) + 1) for start in range(end)]
     changed = [whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :] for at in range(len(whole))]
     for content in (*parts, *changed, whole + whole):
@@ -271,7 +273,7 @@ def test_a_hash_whose_fields_have_all_expired_counts_as_expired_and_replaces_not
         for key, fields in hashes.items()
     ]
     path = tmp_path / "hashes.backup"
-    path.write_bytes(backup_of(BackupPage(1_000, entries)))
+    path.write_bytes(backup_of(BackupPage.of(1_000, entries)))
     cache.hash("expired").set({"new": b"2"})
     figures = restored(path, single, "--overwrite")
     assert (figures["restored"], figures["expired"]) == (1, 1)
