@@ -57,7 +57,7 @@ def serve(**flags: str | None) -> None:
     in the --config file (max_memory). A SIZE is written as 512MiB or 2Gi, a DURATION as 30 (seconds) or 5m.
     """
     settings, lends, warnings = _load_settings(flags)
-    configure_allocator()
+    configure_allocator(settings.max_memory)
     configure_logging(settings)
     for warning in warnings:
         _log.warning("%s", warning)

@@ -34,7 +34,7 @@ def main() -> None:
     except ValidationError as error:
         # The parent has checked the certificates, but their files may have changed since.
         _fail(name, format_validation_error(error, within=("settings",)))
-    configure_allocator()
+    configure_allocator(config.settings.max_memory)
     Thread(target=_stop_when_parent_exits, daemon=True).start()
     try:
         run_node(

@@ -104,9 +104,9 @@ async def enforce_memory_limit(limiter: MemoryLimiter, buffers: NodeBuffers, sch
     """Keeps the memory of the whole process within its limit."""
     while True:
         await scheduler.pause("memory")
-        has_checked = limiter.check(lambda: resident_bytes() - buffers.used, buffers.used)
+        is_busy = limiter.check(lambda: resident_bytes() - buffers.used)
         if not limiter.compact():
-            await (asyncio.sleep(_BUSY_SECONDS) if has_checked else scheduler.next_round())
+            await (asyncio.sleep(_BUSY_SECONDS) if is_busy else scheduler.next_round())
 
 
 async def lend_pod_memory(limiter: PodLimiter, scheduler: Scheduler) -> None:

@@ -15,7 +15,8 @@ count. The limit then stays as it is while the node returns the holes to the sys
 3. If holes remain, it copies all segments, which closes the gaps in their tables, and evacuates again. The
    limit may fall during that copy.
 
-To limit fragmentation, glibc is configured to use a single heap, and to map values above 256 KiB separately.
+Large messages leave free pages too, which start the first step in the same way. `configure_allocator` says
+which of them take pages of the heap.
 """
 
 from __future__ import annotations
@@ -70,9 +71,13 @@ class Defragmenter:
         self._closed += max(0, self._open - size)
         self._open = size
 
+    def new_overhead(self) -> int:
+        """Returns by how much the overhead has grown since the last run, by holes or by freed messages."""
+        return max(0, self._overhead() - self._least_overhead)
+
     def holes(self) -> int:
         """Estimates the memory that was freed since the last run, and neither reused nor returned."""
-        return max(0, min(self._overhead() - self._least_overhead, self._freed() - self._freed_before))
+        return max(0, min(self.new_overhead(), self._freed() - self._freed_before))
 
     def spare_bytes(self) -> int:
         """Returns how much free memory the process should keep, because writes would take it again at once.

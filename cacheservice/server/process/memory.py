@@ -4,12 +4,11 @@ Memory has four separate budgets: max_memory, which the `MemoryAccount` divides,
 flight, connections, and the program (SLACK_BYTES). `MemoryLimiter` keeps them apart on a node without a loan.
 With one, evictable entries get what the others leave unused; see pod_limiter.py.
 
-If `max_memory` is set by hand, or no namespace evicts, the node lends nothing and has no ceiling. It measures
-its process after each 1 % of `max_memory` written, and leaves out the buffers, the connections and 64 MiB:
+If `max_memory` is set by hand, or no namespace evicts, the node lends nothing and has no ceiling. What it
+does depends on the size of its process, without the buffers, the connections and 64 MiB, as a multiple of
+max_memory.
 
-What it does depends on the size of the process, as a multiple of max_memory.
-
-- Above 1.05: it returns free pages to the system, and copies all segments.
+- Above 1.05: it returns free pages to the system after each 4 % written or grown, and copies all segments.
 - Above 1.07: it deducts three times the excess from the evictable entries, at most 12 % of `max_memory`.
 - Above 1.11: it deducts more after each 4 % of `max_memory` written, until the process shrinks. It copies
   segments in steps of about 20 ms, for which requests wait.
@@ -67,21 +66,24 @@ _PR_SET_THP_DISABLE = 41
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 _M_TRIM_THRESHOLD = -1
-_MMAP_THRESHOLD = 256 << 10
+_MMAP_PART = 64
+_MIN_MMAP_THRESHOLD = 256 << 10
 _TRIM_THRESHOLD = 16 << 20
 _STATM = Path("/proc/self/statm")
 _DESCRIPTORS = Path("/proc/self/fd")
 _PAGE_BYTES = os.sysconf("SC_PAGESIZE")
 
 
-def configure_allocator() -> None:
+def configure_allocator(max_memory: int = 0) -> None:
     """Tunes glibc's malloc against fragmentation. Call it before any thread starts.
 
     By default, each thread may get its own arena, and the mmap threshold grows with the largest values seen.
     With mixed value sizes, this wastes up to half of the memory.
 
-    Message buffers use the same threshold, and page faults are expensive. So the threshold is higher than
-    would be best for values alone, and the heap is trimmed lazily. Does nothing without `mallopt`.
+    Each copy of a value above the threshold gets new pages, whose faults take several times as long as the
+    copying. Below it, the pages of a freed copy stay until the limiters return them. So the threshold is
+    1/64 of `max_memory`, between 256 KiB and 16 MiB, and the heap is trimmed lazily. Does nothing without
+    `mallopt`.
 
     It also turns transparent huge pages off, as Redis does. The kernel would join the heap's pages into huge
     ones in the background, and so fill the holes that the node has returned, for which entries would pay.
@@ -91,7 +93,7 @@ def configure_allocator() -> None:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD)
+        mallopt(_M_MMAP_THRESHOLD, min(max(_MIN_MMAP_THRESHOLD, max_memory // _MMAP_PART), _TRIM_THRESHOLD))
         mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD)
 
 
@@ -234,35 +236,36 @@ class MemoryLimiter:
         self._peak = self._unused = 0.0
         """The highest level since it rose above MAX_GROWTH, and the fraction that entries left free then."""
         self._has_stopped = False
-        self._in_flight = 0
-        """The bytes of messages at the last check."""
+        self._written = self._least = 0.0
+        """What had been written at the last call of `check`, and the lowest level since the last trim."""
         self._compaction: Iterator[None] | None = None
 
-    def check(self, resident: Callable[[], int], in_flight: int = 0) -> bool:
-        """Measures the process and reacts, if enough was written since the last time; returns whether it was.
+    def check(self, resident: Callable[[], int]) -> bool:
+        """Measures the process, and reacts. Returns whether anything was written since the last call.
 
-        `resident` returns the memory of the process in bytes, without the `in_flight` bytes of messages.
+        `resident` returns the memory of the process in bytes, without its messages in flight.
         """
         account = self._account
         written = (account.charged + sum(part.stats.written for part in account.parts)) / account.max_bytes
-        if written - self._checked < CHECK_PAUSE:
-            if self._in_flight - in_flight > TRIM_PAUSE * account.max_bytes:
-                # A large write was checked before its request was freed, and the next check may be far off.
-                self._in_flight = 0
-                self._measure(resident)
-                if self._level > COMPACT_ABOVE:
-                    return_free_memory()
-                    self._measure(resident)
-            return False
-        self._checked, self._in_flight = written, in_flight
+        is_busy, self._written = written != self._written, written
+        may_act = written - self._checked >= CHECK_PAUSE
         self._measure(resident)
-        if self._level > COMPACT_ABOVE:
-            if written - self._trimmed < TRIM_PAUSE:
-                return True  # Recent evictions lower the resident memory only at the next trim.
-            self._trimmed = written
+        is_large = self._level > COMPACT_ABOVE
+        is_trim_due = is_large and may_act and written - self._trimmed >= TRIM_PAUSE
+        # Large messages leave free pages behind, also if they write nothing.
+        if is_trim_due or (is_large and self._level - self._least >= TRIM_PAUSE):
             return_free_memory()
             self._connections.measure()
             self._measure(resident)
+            self._least = self._level
+        self._least = min(self._least, self._level)
+        if not may_act:
+            return is_busy
+        self._checked = written
+        if is_trim_due:
+            self._trimmed = written
+        elif is_large:
+            return True  # Recent evictions lower the resident memory only at the next trim.
         is_due = self._compaction is None and written - self._compacted > COMPACTION_PAUSE
         if self._level > COMPACT_ABOVE and is_due:
             self._compacted = written

@@ -195,7 +195,7 @@ class PodLimiter:
         costs_entries = pressure > 0 or LOAN_GAIN * (self._target - size) <= self._max_loan
         # New entries may yet fill the holes that expiry or an invalidation has left.
         tolerated = defragmenter.stripe_bytes + (0 if pressure > 0 else spare + max(0, self._room()))
-        if costs_entries and holes >= tolerated and not defragmenter.is_running:
+        if costs_entries and defragmenter.new_overhead() >= tolerated and not defragmenter.is_running:
             defragmenter.start()
         if defragmenter.is_running:
             self._is_unsettled = True

@@ -132,10 +132,22 @@ def test_the_memory_of_a_large_request_is_returned_once_without_further_writes(
 ) -> None:
     trims: list[None] = []
     monkeypatch.setattr("cacheservice.server.process.memory.return_free_memory", lambda: trims.append(None))
-    filled.keeper.check(lambda: 0, MAX_BYTES // 4)
+    filled.keeper.check(lambda: 0)
     for _ in range(2):
         filled.keeper.check(lambda: int(TARGET) + MAX_BYTES // 4)
     assert (len(trims), filled.share) == (1, 1.0)
+
+
+def test_free_pages_are_returned_whenever_the_process_has_grown_although_little_was_written(
+    filled: Filled, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free_pages: list[int] = []
+    monkeypatch.setattr("cacheservice.server.process.memory.return_free_memory", free_pages.clear)
+    for _ in range(20):
+        filled.write(1)
+        free_pages.append(MAX_BYTES // 100)
+        assert filled.keeper.check(lambda: int(TARGET) + sum(free_pages))
+        assert sum(free_pages) <= (MAX_GROWTH - WITHHOLD_ABOVE + 0.01) * MAX_BYTES
 
 
 def test_no_entry_goes_for_holes_that_the_system_can_have_back(filled: Filled) -> None:
@@ -289,6 +301,29 @@ def test_a_growing_heap_is_provided_with_pages_ahead_but_not_far() -> None:
     (usual_faults, _), (faults, unused) = grow(0), grow(512 * MiB)
     assert faults <= usual_faults / 4
     assert unused < (512 / 64 + 2) * MiB
+
+
+COPIES = """
+import resource
+from cacheservice.server.process.memory import configure_allocator
+
+configure_allocator({max_memory})
+value = b"x" * 1_000_000
+before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+for _ in range(100):
+    value[1:]
+print((resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before) * resource.getpagesize() // len(value))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other C libraries have no such heap")
+@pytest.mark.parametrize(("max_memory", "reuses"), [(32 * MiB, False), (64 * MiB, True), (1 << 40, True)])
+def test_copies_of_a_value_reuse_their_pages_unless_it_is_large_for_the_node(max_memory, reuses):
+    with_new_pages = int(
+        subprocess.check_output([sys.executable, "-c", COPIES.format(max_memory=max_memory)])
+    )
+    assert with_new_pages <= 2 if reuses else with_new_pages >= 100
 
 
 @pytest.mark.slow

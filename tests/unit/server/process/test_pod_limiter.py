@@ -328,6 +328,15 @@ def test_messages_cost_no_entries(full: Process) -> None:
     assert full.held == pytest.approx(before, rel=0.001)
 
 
+def test_the_pages_that_messages_leave_in_the_heap_are_returned_before_more_entries_go(full: Process) -> None:
+    before = full.held
+    for _ in range(3):
+        full.free_pages = 20 * MiB
+        full.rest()
+        assert full.free_pages == 0
+    assert full.held > before - STRIPE
+
+
 @pytest.mark.parametrize("gain", [STRIPE, 0])
 def test_a_neighbour_costs_the_loan_and_no_more(full: Process, gain: int) -> None:
     full.gain, full.others = gain, 1 << 30
@@ -424,7 +433,7 @@ from cacheservice.store.account import MemoryAccount
 def write(size):
     store.set(f"key:{next(numbers)}", pack(Entry(bytes(size), 1, 0)))
 
-configure_allocator()
+configure_allocator(128 << 20)
 store, numbers, target = Store(32 << 20), itertools.count(), 200 << 20
 pod = PodMemory(lambda: target + (8 << 20), target, 0, lambda: sys.maxsize)
 more = {"region_bytes": 0, "connections": ConnectionMemory(0, 0), "lazy_free": lambda _: False}
