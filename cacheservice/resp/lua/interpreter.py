@@ -9,14 +9,13 @@ from __future__ import annotations
 import gc
 import os
 import signal
-import socket
-import struct
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
+from importlib.resources import files
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -38,8 +37,6 @@ BURST_SCRIPTS = 5
 """How many times CPU_SECONDS an account may be ahead of its part, as when a job queue works off a backlog.
 
 `TimeShare` lets other work run between them. A script that has to be killed ends the burst."""
-WAIT_SECONDS = 10
-"""Time after which a child that neither computes nor responds is replaced."""
 MAX_MESSAGE_BYTES = 16 << 20
 """Maximum size of a script's result, and of each command that it calls."""
 MISSING_LUA = "redis_scripts needs the package lupa: pip install 'cacheservice[lua]'"
@@ -138,8 +135,6 @@ class Interpreter:
             return channel.serve(call, partial(_time_left, time.thread_time()))
         except ProtocolError:
             raise Error(_TOO_LARGE) from None
-        except BlockingIOError:
-            raise Error("ERR the Lua interpreter failed: timed out") from None
         except OSError as error:
             if self._child is not None and self._child.close() == -signal.SIGPROF:
                 raise _out_of_time() from None
@@ -182,23 +177,20 @@ class _Child:
         environment |= {
             name: os.environ[name] for name in os.environ.keys() & {"LD_LIBRARY_PATH", "PYTHONHOME"}
         }
-        self._socket, other_end = socket.socketpair()
-        self.channel = Channel(self._socket, MAX_MESSAGE_BYTES)
-        self._socket.setblocking(True)
-        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):  # `settimeout` would poll before each call.
-            self._socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", WAIT_SECONDS, 0))
-        with other_end:
-            self.process = subprocess.Popen(
-                [sys.executable, "-PS", Path(__file__).with_name("worker.py")],
-                stdin=other_end.fileno(),
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                env=environment,
-                start_new_session=True,
-            )
+        self.process = subprocess.Popen(
+            [sys.executable, "-PS", str(files("cacheservice.resp.lua") / "worker.py")],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            env=environment,
+            start_new_session=True,
+        )
+        assert self.process.stdin is not None
+        assert self.process.stdout is not None
+        self.channel = Channel(self.process.stdin.fileno(), self.process.stdout.fileno(), MAX_MESSAGE_BYTES)
 
     def close(self) -> int:
         """Ends the process, and returns its exit status."""
-        self.process.kill()
-        self._socket.close()
+        with self.process:
+            self.process.kill()
         return self.process.wait()

@@ -1,6 +1,6 @@
 -- The environment of scripts. Takes the worker's Python functions, and returns the function that runs a script.
 -- Scripts get only what is listed here, and no table that outlives the run.
-local python_libraries, call_node, statement_lines = ...
+local python_libraries, call_node, statement_lines, random_seed = ...
 
 local GARBAGE_KIB = 4096
 -- Larger commands are encoded in Python, so that their copies take none of the script's memory.
@@ -94,9 +94,9 @@ end
 -- A round trip to the node costs more than most commands. So a redis.call whose reply is discarded is queued, and
 -- travels with the next command or the result. The script cannot tell: if the command fails, the node runs no later
 -- one, and the run ends with its error and line. That requires that the script cannot catch errors, so pcall ends
--- the queueing.
+-- the queueing. The call whose reply the script returns is queued too.
 local queue, queued, may_queue
-local script, calls, version
+local run, script, calls, version
 local earlier_calls = setmetatable({}, {__mode = "k"})
 
 local statements = setmetatable({}, {
@@ -136,6 +136,8 @@ function redis.call(...)
   if may_queue and calls > UNQUEUED and queued < MAX_QUEUED then
     local line = getinfo(2, "l").currentline -- It is -1 for a tail call, and for a caller such as gsub.
     local encoded = statements[script][line] and encode(line * 10 + version, ...)
+    -- Level 3 is then xpcall, so that level 2 can only be the script's own tail call.
+    if line < 0 and version == 2 and getinfo(4, "f").func == run then encoded = encode("LAST", ...) end
     if encoded then
       queue[queued + 1] = encoded
       queued = queued + 1
@@ -177,12 +179,22 @@ for library, functions in pairs(python_libraries) do
   for name, python_function in pairs(functions) do globals[library][name] = hide(python_function) end
 end
 
+local is_seeded
+local next_seed = hide(random_seed)
+
+-- Seeding takes as long as a short script, and few need it.
+local function seed()
+  if not is_seeded then math.randomseed(next_seed()) end
+  is_seeded = true
+end
+
 local protection = {__metatable = false}
 
 function protection.__index(environment, name)
   local value = globals[name]
   if not value then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
   if name == "pcall" or name == "xpcall" then end_queueing() end
+  if name == "math" then seed() end
   if type(value) == "table" then value = copy(value) end
   rawset(environment, name, value)
   return value
@@ -217,14 +229,16 @@ local function compile(source)
   return problem
 end
 
--- Returns whether the compiled script succeeded, its result or error text, the line of the error, and the queue.
-local function run(source, keys, arguments, seed)
+-- Returns whether the script succeeded (nil if it does not compile), its result or error text, the line of the
+-- error, and the queue. Without `keys`, it only compiles.
+function run(source, keys, arguments)
+  local problem = compile(source)
+  if problem or not keys then return not problem or nil, problem, nil, "" end
   local environment = {KEYS = keys, ARGV = arguments}
   environment._G = environment
   script, calls, version, line = compiled[source], earlier_calls[compiled[source]] or 0, 2, nil
-  queue, queued, may_queue = {}, 0, true
+  queue, queued, may_queue, is_seeded = {}, 0, true, false
   bulks, remembered = setmetatable({}, encoding), 0
-  math.randomseed(seed)
   local succeeded, result = xpcall(setfenv(script, setmetatable(environment, protection)), describe)
   local is_joined, unsent = pcall(concat, queue, "", 1, queued)
   earlier_calls[script] = calls
@@ -234,4 +248,4 @@ local function run(source, keys, arguments, seed)
   return succeeded, result, line, unsent
 end
 
-return compile, run, globals.cjson.null
+return run, globals.cjson.null

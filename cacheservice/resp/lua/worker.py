@@ -1,14 +1,16 @@
 """The child process that runs scripts. It imports nothing of this package, so that it starts quickly.
 
-Standard input is a socket to the node. The node sends `marshal` data. It does not trust this process, which
-therefore sends RESP arrays. Their first element is one of these:
+Standard input and output are pipes to the node. The node sends `marshal` data. It does not trust this
+process, which therefore sends RESP arrays. Their first element is one of these:
 
 - The RESP version, before a command. The node sends the reply.
 - The script's line and the version as one number, before a queued command (see sandbox.lua). The node sends
   nothing. If it fails, the node runs no more commands, and each later reply is a tuple of the error and line.
+- LAST, before a queued command whose reply is the script's result. The node sends nothing.
 - USED, before the script's CPU time so far. The node sends the time that is left.
 - RETURN or FAIL, before the result and the CPU time. If a queued command has failed, the node sends that
-  tuple once more, and gets the FAIL for it.
+  tuple once more, and gets the FAIL for it. After LAST, the result is the node's reply if that is a string or
+  an integer. The node sends any other in a tuple of its own, and gets the RETURN or FAIL for it.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ REPORT_SECONDS = 0.005
 """Interval at which a script that calls commands settles its CPU time with the node."""
 
 _OK = {b"ok": b"OK"}
+_OUTCOME = b"%b*3\r\n" + b"$%d\r\n%b\r\n" * 3
 _TABLES = {list, dict}
 _OP_CALL, _OP_TAILCALL, _OP_TFORLOOP = 28, 29, 33
 
@@ -77,39 +80,41 @@ class Worker:
             library: {name: partial(_guarded, function) for name, function in functions.items()}
             for library, functions in libraries.items()
         }
+        seed = partial(_guarded, lambda: int.from_bytes(os.urandom(4), signed=True))
         with open(os.path.join(os.path.dirname(__file__), "sandbox.lua"), "rb") as file:
-            self._compile, self._run, self._null = self._lua.execute(
-                file.read(), self._to_lua(guarded), self._call, self._statement_lines
+            self._run, self._null = self._lua.execute(
+                file.read(), self._to_lua(guarded), self._call, self._statement_lines, seed
             )
 
     def serve(self) -> None:
-        """Runs scripts until the node closes the socket, or SIGPROF ends the process at the time limit."""
-        messages, source = _array([b"READY"]), b""
+        """Runs scripts until the node closes the pipe, or SIGPROF ends the process at the time limit."""
+        messages, source, version = _array([b"READY"]), b"", 2
+        ended = time.thread_time_ns()
         while True:
             request = self._exchange(messages)
-            if len(request) == 2:
-                messages = _array([b"FAIL", _failure(source, *request), self._used()])
-                continue
-            seconds, source, keys, arguments, version = request
-            self._began, self._report_at = time.thread_time_ns(), time.perf_counter() + REPORT_SECONDS
-            signal.setitimer(signal.ITIMER_PROF, seconds)
             try:
-                queue, outcome, text = self._evaluate(source, keys, arguments, version)
+                if len(request) <= 2:
+                    queue, (outcome, text) = b"", self._conclude(source, version, *request)
+                else:
+                    seconds, source, keys, arguments, version = request
+                    self._began, self._report_at = ended, time.perf_counter() + REPORT_SECONDS
+                    signal.setitimer(signal.ITIMER_PROF, seconds)
+                    queue, outcome, text = self._evaluate(source, keys, arguments, version)
             except MemoryError, LuaMemoryError:
                 queue, outcome, text = b"", b"FAIL", b"ERR not enough memory"
-            messages = b"%b*3\r\n%b%b%b" % (queue, _bulk(outcome), _bulk(text), _bulk(self._used()))
-
-    def _used(self) -> bytes:
-        return b"%d" % (time.thread_time_ns() - self._began)
+            ended = time.thread_time_ns()
+            used = b"%d" % (ended - self._began)
+            messages = _OUTCOME % (queue, len(outcome), outcome, len(text), text, len(used), used)
 
     def _report(self) -> None:
-        signal.setitimer(signal.ITIMER_PROF, self._exchange(_array([b"USED", self._used()])))
+        used = b"%d" % (time.thread_time_ns() - self._began)
+        signal.setitimer(signal.ITIMER_PROF, self._exchange(_array([b"USED", used])))
         self._report_at = time.perf_counter() + REPORT_SECONDS
 
     def _exchange(self, messages: bytes) -> Any:
         try:
             while messages:
-                messages = messages[os.write(0, messages) :]
+                messages = messages[os.write(1, messages) :]
             buffered = self._input.peek()
             try:
                 reply = marshal.loads(buffered)
@@ -124,16 +129,25 @@ class Worker:
         self, source: bytes, keys: list[bytes] | None, arguments: list[bytes], version: int
     ) -> tuple[bytes, bytes, bytes]:
         """Returns the commands that are still queued, RETURN or FAIL, and the result."""
-        if problem := self._compile(source):
-            return b"", b"FAIL", b"ERR Error compiling script (new function): " + problem[:MAX_ERROR_BYTES]
-        if keys is None:
-            return b"", b"RETURN", b""
-        seed = int.from_bytes(os.urandom(4), signed=True)
         table = self._lua.table_from
-        succeeded, result, line, queue = self._run(source, table(keys), table(arguments), seed)
+        succeeded, result, line, queue = self._run(
+            source, None if keys is None else table(keys), table(arguments)
+        )
         if succeeded:
             return queue, b"RETURN", _to_resp(result, version, 0)
+        if succeeded is None:
+            return b"", b"FAIL", b"ERR Error compiling script (new function): " + result[:MAX_ERROR_BYTES]
         return queue, b"FAIL", _failure(source, result, line)
+
+    def _conclude(
+        self, source: bytes, version: int, reply: Any, line: int | None = None
+    ) -> tuple[bytes, bytes]:
+        """Returns RETURN or FAIL and the result, given the reply to LAST, or an error and its line."""
+        if line is not None:
+            return b"FAIL", _failure(source, reply, line)
+        if type(reply) is dict and b"err" in reply:
+            return b"FAIL", _failure(source, reply[b"err"], None)
+        return b"RETURN", _to_resp(self._to_lua(reply) if type(reply) in _TABLES else reply, version, 0)
 
     def _call(self, encoded: bytes, *unencoded: Any) -> Any:
         """Sends messages, of which the last is a command that has a reply.
