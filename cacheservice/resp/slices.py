@@ -7,6 +7,7 @@ other slices one by one, so that the node serves other clients in between.
 
 from __future__ import annotations
 
+import marshal
 from struct import Struct
 from typing import Final
 
@@ -18,6 +19,7 @@ SLICE_ELEMENTS = 1_000
 UNFINISHED: Final = b"\0"
 """Begins a reply that the front end has to finish. Every reply in RESP begins with a printable character."""
 IN_PROGRESS: Final = UNFINISHED + b"P"
+FOLLOW_UPS: Final = UNFINISHED + b"F"
 _PROGRESS: Final = Struct("<2sQQ")
 
 _PAIRED: Final = frozenset([b"hset", b"hmset", b"zadd"])
@@ -53,6 +55,16 @@ def with_progress(reply: bytes, done: int, total: int) -> bytes:
     """Marks an encoded reply as that of a command which has handled `done` of its `total` elements."""
     header: bytes = _PROGRESS.pack(IN_PROGRESS, done, total)
     return header + reply
+
+
+def with_follow_ups(response: list[bytes]) -> bytes:
+    """Packs a script's reply and its `Database.follow_ups` into one unfinished reply, within a front end."""
+    return FOLLOW_UPS + marshal.dumps(response)
+
+
+def split_follow_ups(reply: bytes) -> list[bytes]:
+    response: list[bytes] = marshal.loads(reply.removeprefix(FOLLOW_UPS))
+    return response
 
 
 def split_progress(reply: bytes) -> tuple[bytes, int, int]:

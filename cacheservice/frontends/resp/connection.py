@@ -45,11 +45,12 @@ from cacheservice.frontends.resp.oversized import (
     refuse,
     replaced_names,
 )
-from cacheservice.frontends.resp.registry import LOCAL_NAMES, Handler, find_local
-from cacheservice.frontends.resp.requests import SET, WRITE, Request, request_of
+from cacheservice.frontends.resp.registry import LOCAL_NAMES, MAX_LOCAL_ARGUMENTS, Handler, find_local
+from cacheservice.frontends.resp.requests import SET, WRITE, Request, as_eval, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
-from cacheservice.resp.slices import any_unfinished
+from cacheservice.resp.scripting import SCRIPT_COMMANDS
+from cacheservice.resp.slices import FOLLOW_UPS, any_unfinished
 from cacheservice.resp.table import COMMANDS, lower_name
 from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.server import ConnectionBudget, internal_error, no_room
@@ -463,10 +464,17 @@ class Connection(Client):
                 return False
             left -= 1
             name = lower_name(args[0])
-            if name in LOCAL_NAMES or (self.tracking is not None and self.tracking.must_run_alone(args)):
+            size = self._parser.command_bytes
+            if name in LOCAL_NAMES:
+                script = self._known_script(name, args)
+                if script is None:
+                    break
+                args, size = script, size + len(script[1])
+            elif self.tracking is not None and self.tracking.must_run_alone(args):
                 break
-            size = self._parser.command_bytes + (0 if window is None else window.request_bytes)
-            if self._outdated_by(args) or not self.may_begin(size):
+            if self._outdated_by(args) or not self.may_begin(
+                size + (0 if window is None else window.request_bytes)
+            ):
                 break
             try:
                 request = request_of(name, args, self.version, self.database, colocation)
@@ -486,10 +494,19 @@ class Connection(Client):
                     self.port.revise_misses is not None,
                 )
             request.args = args
-            if not window.add(request, self._parser.command_bytes):
+            if not window.add(request, size):
                 break
             self._consume_next(name)
         return True
+
+    def _known_script(self, name: bytes, args: list[bytes]) -> list[bytes] | None:
+        """Returns `as_eval` of a command that may join a window as a script."""
+        may_join = name in SCRIPT_COMMANDS and self.port.settings.redis_scripts and self.tracking is None
+        return (
+            as_eval(self.port.scripts, name, args)
+            if may_join and 2 < len(args) <= MAX_LOCAL_ARGUMENTS
+            else None
+        )
 
     def _parse(self, may_reply: bool) -> list[bytes] | None:
         try:
@@ -527,7 +544,7 @@ class Connection(Client):
                 if (request.kind == SET or request.kind == WRITE) and not request.is_withheld:
                     self._has_written = True
                 if reply[0] == ord("-"):
-                    self.count_refusal([request.name], Encoded(reply))
+                    self.count_refusal([request.name], request.error or Encoded(reply))
                     if request.kind == WRITE and lacked_room(Encoded(reply)):
                         outdated = (outdated or []) + replaced_names(request.args)
                     if request.is_withheld and row == len(requests) - 1:
@@ -683,6 +700,10 @@ class Connection(Client):
         self._replies = []
         if not self.is_busy:
             if self._window is not None:
+                # Scripts behind a postponed one may have run, and their messages must still be published.
+                ran = [each for each in self._window.requests if (each.reply or b"").startswith(FOLLOW_UPS)]
+                if ran:
+                    self.port.spawn(finish_window(self, ran, [each.reply or b"" for each in ran]))
                 self._window.release()
                 self._window = None
             self._run_close_hooks()

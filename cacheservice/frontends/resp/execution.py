@@ -82,11 +82,11 @@ async def run_commands(
             return [await run_slices(context, ([args[0], *args[at : at + SLICE_KEYS]] for at in starts))]
         return await _run_split(context, Split(commands, context.database, context.gateway.colocation))
     if len(response) > len(commands):
-        await _follow_up(context, *response[len(commands) :])
+        await follow_up(context, *response[len(commands) :])
     return [Encoded(reply) for reply in response[: len(commands)]]
 
 
-async def _follow_up(context: CommandContext, scanned: bytes, primary: bytes, *messages: bytes) -> None:
+async def follow_up(context: CommandContext, scanned: bytes, primary: bytes, *messages: bytes) -> None:
     """See `Database.follow_ups`."""
     for at in range(0, len(messages), 2):
         if at:

@@ -1,23 +1,32 @@
 """Finishes the commands that their primary has left unfinished, over many turns of the event loop.
 
-It encodes long replies (resp/rows.py), and runs the later slices of long commands (resp/slices.py).
+It encodes long replies (resp/rows.py), runs the later slices of long commands (resp/slices.py), and
+publishes the messages of scripts.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from typing import Final, Protocol
+from collections.abc import Coroutine, Sequence
+from typing import Any, Final, Protocol
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.frontends.resp.errors import error_reply
-from cacheservice.frontends.resp.execution import CommandContext, reply_too_large, run_command
+from cacheservice.frontends.resp.execution import CommandContext, follow_up, reply_too_large, run_command
 from cacheservice.frontends.resp.oversized import discard, lacked_room, replaced_names
 from cacheservice.frontends.resp.plain_slices import run_plain_slices
 from cacheservice.frontends.resp.requests import Request
 from cacheservice.resp.protocol import Encoded, Error, Reply, encode
 from cacheservice.resp.rows import ROWS_FOLLOW, CopiedRows
-from cacheservice.resp.slices import IN_PROGRESS, UNFINISHED, Remainder, split_progress, with_progress
+from cacheservice.resp.slices import (
+    FOLLOW_UPS,
+    IN_PROGRESS,
+    UNFINISHED,
+    Remainder,
+    split_follow_ups,
+    split_progress,
+    with_progress,
+)
 from cacheservice.resp.table import COMMANDS, MAX_ARGUMENTS, lookup, names_in
 
 _ANY_LENGTH: Final = (b"hdel", b"sadd", b"srem", b"zrem")
@@ -58,7 +67,9 @@ async def _run_and_finish(connection: Receiver, args: list[bytes]) -> Reply:
     return reply
 
 
-def finish_window(connection: Receiver, requests: list[Request], replies: list[bytes]) -> Reply:
+def finish_window(
+    connection: Receiver, requests: list[Request], replies: list[bytes]
+) -> Coroutine[Any, Any, Reply]:
     """Returns a coroutine that sends the replies of the first requests."""
     return _Sender(connection, replies, [each.args for each in requests]).send()
 
@@ -96,6 +107,8 @@ class _Sender:
                     whole = await self._run_slices(args, reply)
                     self._connection.count_refusal(args, Encoded(whole))
                     self._send(whole, len(reply))
+                elif reply.startswith(FOLLOW_UPS):
+                    self._send(await self._follow_up(reply), len(reply))
                 else:
                     self._send(reply, len(reply))
         except BaseException:
@@ -120,6 +133,14 @@ class _Sender:
             run = rows.runs.popleft()
             await self._connection.gateway.scheduler.pause("command")
             self._send(rows.encoded(run), len(run))
+
+    async def _follow_up(self, unfinished: bytes) -> bytes:
+        reply, *follow_ups = split_follow_ups(unfinished)
+        try:
+            await follow_up(self._connection, *follow_ups)
+        except CacheServiceError as error:
+            return encode(error_reply(error), self._connection.version)
+        return reply
 
     async def _run_slices(self, args: list[bytes], first: bytes) -> bytes:
         """Returns the reply of the whole command. A write goes on even if the client has left."""

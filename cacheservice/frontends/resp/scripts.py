@@ -1,5 +1,7 @@
 """The script commands. EVALSHA becomes EVAL here, so that the primary always gets the source.
 
+A script that the node knows usually joins a window instead; see batches.py.
+
 In a script, KEYS and SCAN search all keys of the node unless the database has a share, within the script's
 time limit. They leave out the keys that the caller may not read, and their cursor holds only in scripts.
 """
@@ -11,6 +13,7 @@ from functools import partial
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.execution import run_command
 from cacheservice.frontends.resp.registry import command
+from cacheservice.frontends.resp.requests import as_eval
 from cacheservice.resp.protocol import OK, Error, Reply
 from cacheservice.resp.scripting import DIFFERENCES, DISABLED, check_syntax, flags_of
 from cacheservice.resp.table import integer
@@ -31,14 +34,12 @@ async def with_source(conn: Connection, args: list[bytes]) -> list[bytes]:
     _check_enabled(conn)
     integer(args[2])
     name = args[0].lower()
-    if b"sha" not in name:
-        if conn.port.scripts.get(digest_of(args[1])) is None:
-            await _add(conn, args[1])
-        return args
-    source = conn.port.scripts.get(args[1].lower())
-    if source is None:
+    if (known := as_eval(conn.port.scripts, name, args)) is not None:
+        return known
+    if b"sha" in name:
         raise Error("NOSCRIPT No matching script. Please use EVAL.")
-    return [name.replace(b"sha", b""), source, *args[2:]]
+    await _add(conn, args[1])
+    return args
 
 
 @command("script|load", 3, DIFFERENCES)

@@ -4,15 +4,17 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from itertools import count
+from random import Random
 from typing import Any
 
 import pytest
 
-from cacheservice.resp import scripting
+from cacheservice.resp import database, scripting
 from cacheservice.resp.lua import interpreter
 from cacheservice.resp.protocol import Error
+from cacheservice.resp.table import COMMANDS
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
-from tests.unit.server.internals import is_interpreter_running
+from tests.unit.server.internals import is_interpreter_running, redis_listener_of
 
 pytest.importorskip("lupa")
 
@@ -135,6 +137,78 @@ async def test_a_short_script_has_the_same_outcome_however_often_it_has_run(redi
         assert await redis("GET k") == b"%d" % (2 * run)
     [error] = errors
     assert (error[:9], error[-15:]) == ("WRONGTYPE", "@user_script:2.")
+
+
+@pytest.mark.parametrize("version", [2, 3])
+async def test_a_returned_call_has_the_result_of_one_whose_reply_passes_through_lua(redis, version):
+    await redis.pipeline(f"HELLO {version}", "SET {k}s text", f"SET {{k}}n {2**63 - 1}", "ZADD {k}z 0.5 m")
+    calls = [
+        *(["get", "{k}s"], ["get", "{k}none"], ["strlen", "{k}s"], ["pttl", "{k}none"], ["type", "{k}s"]),
+        *(["incrby", "{k}n", "0"], ["set", "{k}s", "text"], ["set", "{k}s", "x", "nx"], ["lpop", "{k}s"]),
+        *(["zscore", "{k}z", "m"], ["zrange", "{k}z", "0", "-1", "withscores"], ["mget", "{k}none", "{k}s"]),
+        *(["get", "elsewhere"], ["nothing"], []),
+    ]
+    for start in ("", "redis.setresp(3)", "redis.call('lpop', '{k}s')\n"):
+        for call in calls * 2:
+            returned, passed = [
+                await redis(["EVAL", f"{start} return {result}", "1", "{k}", *call])
+                for result in ("redis.call(unpack(ARGV))", "(redis.call(unpack(ARGV)))")
+            ]
+            if isinstance(passed, str):  # An error, which ends with the script's digest.
+                returned, passed = returned.partition(" script: ")[0], passed.partition(" script: ")[0]
+            assert returned == passed, (start, call)
+
+
+async def test_a_returned_call_that_fails_undoes_the_script(redis):
+    script = "redis.call('set', KEYS[1], 1)\nreturn redis.call('lpop', KEYS[1])"
+    for _ in range(20):
+        assert (await redis(["EVAL", script, "1", "k"])).startswith("WRONGTYPE")
+        assert await redis("GET k") is None
+
+
+async def test_each_run_of_a_script_has_random_numbers_of_its_own(redis):
+    script = "local first = math.random(1e9) math.randomseed(1) return {first, math.random(1e9)}"
+    firsts, seconds = zip(*await redis.pipeline(*[["EVAL", script, "0"]] * 5), strict=True)
+    assert (len(set(firsts)) > 2, len(set(seconds))) == (True, 1)
+
+
+async def test_a_script_takes_and_returns_more_than_a_pipe_holds(redis):
+    assert await redis(["EVAL", "return ARGV[1] .. 'y'", "0", "x" * 300_000]) == b"x" * 300_000 + b"y"
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_pipelined_scripts_keep_the_order_of_their_hash_tags_and_messages(seed):
+    script = "local n = redis.call('incr', ARGV[1]) redis.call('publish', 'news', ARGV[2]) return n"
+    random, counts = Random(seed), Counter()
+    async with redis_cluster(3, redis_scripts=True) as cluster:
+        redis, subscriber = await cluster.connect("n1"), await cluster.connect("n1")
+        await subscriber("SUBSCRIBE news")
+        digest = await redis(["SCRIPT", "LOAD", script])
+        commands, expected = [], []
+        for number in range(100):
+            tag = f"{{{random.randrange(8)}}}"
+            counts[tag] += 1
+            expected.append(counts[tag])
+            by_script = ["EVALSHA", digest, "1", f"{tag}{number}", f"{tag}count", str(number)]
+            commands.append(by_script if random.random() < 0.8 else ["INCR", f"{tag}count"])
+        assert await redis.pipeline(*commands) == expected
+        messages = [each[-1].encode() for each in commands if each[0] == "EVALSHA"]
+        assert [(await subscriber.receive())[2] for _ in messages] == messages
+
+
+async def test_a_script_behind_a_postponed_one_publishes_although_its_client_has_left(cluster, monkeypatch):
+    redis, subscriber = await cluster.connect(), await cluster.connect()
+    await subscriber("SUBSCRIBE news")
+    scripts = ["return ('x'):rep(9000)", "redis.call('publish', 'news', redis.call('incr', KEYS[1]))"]
+    await redis.pipeline(*[["SCRIPT", "LOAD", each] for each in scripts])
+    clients, incr = redis_listener_of(cluster.servers["n1"]).clients, COMMANDS[b"incr"].run
+    connection = clients.by_id[await redis("CLIENT ID")]
+    monkeypatch.setattr(COMMANDS[b"incr"], "run", lambda *args: connection.abort() or incr(*args))
+    monkeypatch.setattr(clients.budget, "used", clients.budget.limit)
+    redis.send(["EVAL_RO", scripts[0], "1", "a"], ["EVAL", scripts[1], "1", "b"])
+    assert await redis.until_closed() == []
+    monkeypatch.undo()
+    assert await subscriber.receive() == [b"message", b"news", b"1"]
 
 
 async def test_a_script_with_undeclared_keys_writes_and_publishes_once(cluster: RedisCluster) -> None:
@@ -276,9 +350,9 @@ def test_five_scripts_in_a_row_may_each_take_their_time(monkeypatch: pytest.Monk
 async def test_the_time_in_lua_counts_for_a_transaction(
     redis: RedisClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one_second = [b"RETURN", b":1\r\n", b"1000000000"]
-    monkeypatch.setattr(scripting.INTERPRETER, "_converse", lambda *_: one_second)
-    replies = await redis.pipeline("MULTI", "INCR k", *["EVAL return 1 k"] * 100, "EXEC")
+    monkeypatch.setattr(database, "CPU_SECONDS", 0.03)
+    script = ["EVAL", "for i = 1, 1e7 do end", "1", "k"]
+    replies = await redis.pipeline("MULTI", "INCR k", *[script] * 30, "EXEC")
     assert "a transaction must take at most" in replies[-1]
     assert await redis("GET k") is None
 
