@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 
 from cacheservice.client.batching.batch import Batch
 from cacheservice.client.batching.callers import Future
-from cacheservice.client.batching.node_stream import Driver, Link, NodeStream
+from cacheservice.client.batching.node_stream import Driver, Link, NodeStream, parse_response
 from cacheservice.client.cluster.channel import FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS, reconnect_pauses
 from cacheservice.client.cluster.nodes import stream_error
 from cacheservice.client.sync.nodes import BlockingNodes
@@ -310,8 +310,9 @@ class BlockingLink(Link):
         if call.messages:
             messages, call.messages = call.messages, []
             self._driver.nodes.last_responder = stream.address
-            for message in messages:
-                stream.receive(message)
+            messages.reverse()
+            while messages:  # Each is freed before its values are copied out, so that they reuse its pages.
+                stream.receive_parsed(parse_response(messages.pop()))
         if call.is_ended:
             self._end(call.failure)
         elif call.is_unblocked:
