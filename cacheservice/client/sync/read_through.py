@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from importlib import import_module
 from typing import Any, TypeVar
 
+from cacheservice.client.batching.batch import LeasedRead
 from cacheservice.client.loading.load import Completion, Load
 from cacheservice.client.loading.read_through import Loader, ReadThrough
 from cacheservice.client.loading.single_flight import Stopped
@@ -37,6 +38,18 @@ class BlockingReadThrough(ReadThrough):
         return found, dict.fromkeys(
             found, "it was read in a database transaction"
         ) if is_private() else reasons
+
+    async def _lease_for_write(self, key: str) -> LeasedRead | None:
+        """Sends a lone operation. Only a task needs a batch, which releases the lease if it is cancelled."""
+
+        async def read() -> LeasedRead:
+            [found] = await self._backend.poll({key: 0}, 0, exempt=frozenset([key]))
+            if isinstance(found, CacheServiceError):
+                raise found
+            return found
+
+        self.loads.refuse_recursion([key])
+        return await self.loads.try_read(key, read) or None
 
     async def _write_origin(self, key: str, value: Any, writer: Callable[..., Any]) -> bool:
         if not (django := django_transactions()):

@@ -12,6 +12,7 @@ import pytest
 
 from cacheservice.client import Client, SyncClient
 from cacheservice.errors import DeadlineExceeded, Unavailable
+from cacheservice.testing import LocalCluster
 from tests.unit.client.conftest import DIRECT, PROXY, Way, in_ways
 from tests.unit.client.origin import (
     Connect,
@@ -405,3 +406,20 @@ async def test_a_value_that_cannot_be_encoded_does_not_reach_the_origin(cache: C
     text: Any = "no bytes"
     with pytest.raises(TypeError, match="must be bytes"):
         await cache.write_through("a", text, lambda *_: pytest.fail("the writer was called"))
+
+
+async def test_a_thread_caches_its_write_without_a_permit_unless_it_is_overtaken():
+    def work(address):
+        with SyncClient(address, timeout=20) as cache:
+            cache.set("a", b"old")
+
+            def load_another(_key, _value):
+                assert cache.get("a") is None
+                assert cache.get_or_load("b", lambda _: b"loaded", wait=0) == b"loaded"
+
+            cache.write_through("a", b"new", load_another, ttl=60)
+            cache.write_through("c", b"new", lambda key, _: cache.set(key, b"meanwhile"))
+            return cache.get_many(["a", "c"])
+
+    async with LocalCluster(1, max_concurrent_loads=1) as cluster:
+        assert await asyncio.to_thread(work, cluster.addresses[0]) == {"a": b"new"}
