@@ -248,7 +248,7 @@ final class Nodes {
             return;
           }
         }
-        boolean isLost = (wasStreamed || wasSent && !deadlines.isEmpty()) && (error instanceof Unavailable || error instanceof DeadlineExceeded);
+        boolean isLost = isWrite && (wasStreamed || wasSent && !deadlines.isEmpty()) && (error instanceof Unavailable || error instanceof DeadlineExceeded);
         if (isLost && !error.metadata().containsKey("resend") || response != null) mayBeExecuted = isWrite;
         if (isLost && !error.isFromNode()) inDoubtUntil = end;
         if (kind == Kind.WAITING && elapsed() - now > timeout) { // It has waited for a load, so earlier failures are past.

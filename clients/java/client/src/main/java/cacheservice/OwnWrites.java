@@ -15,12 +15,10 @@ final class OwnWrites implements ClientInterceptor {
 
   /** Call it for any call, before it is sent and when it has ended in any way. */
   void note(MethodDescriptor<?, ?> method, Object request, boolean hasEnded) {
-    if (!holder.hasStreams() || !PrimaryRouter.isRouted(method)) return;
-    var name = method.getBareMethodName();
-    switch (name) {
-      case "GetOrLease", "BatchGet", "SetCombine", "Scan", "Watch" -> {}
+    if (!holder.hasStreams() || !PrimaryRouter.isRouted(method) || !PrimaryRouter.isWrite(method)) return;
+    switch (method.getBareMethodName()) {
       case "InvalidateTag", "InvalidatePrefix" -> { if (hasEnded) holder.invalidated(); }
-      default -> { if (!PrimaryRouter.READS.contains(name)) written(request); }
+      default -> written(request);
     }
   }
 

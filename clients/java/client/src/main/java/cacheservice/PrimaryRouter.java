@@ -20,8 +20,10 @@ import java.util.stream.*;
 
 /** A channel that sends each unary call with a {@code key} to that key's primary. See clients/stubs/README.md. */
 public final class PrimaryRouter extends Channel implements AutoCloseable {
-  static final Set<String> READS =
+  private static final Set<String> READS =
       Set.of("Get", "HashGet", "ListRange", "SetContains", "SetMembers", "SortedSetRange", "SortedSetScores");
+  /** These are no writes either, but a healthy node may need more than {@link #SLOW_MS} for them. */
+  private static final Set<String> LONG_READS = Set.of("GetOrLease", "BatchGet", "SetCombine", "Scan", "Watch");
   private static final long SLOW_MS = 250;
   private static final Metadata.Key<String> CLUSTER = Metadata.Key.of("cacheservice-cluster", Metadata.ASCII_STRING_MARSHALLER);
   private static final Logger LOG = Logger.getLogger(PrimaryRouter.class.getName());
@@ -89,6 +91,11 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
   static boolean isRouted(MethodDescriptor<?, ?> method) {
     var service = method.getServiceName();
     return CacheServiceGrpc.SERVICE_NAME.equals(service) || CollectionServiceGrpc.SERVICE_NAME.equals(service);
+  }
+
+  /** Takes a method that {@link #isRouted}. */
+  static boolean isWrite(MethodDescriptor<?, ?> method) {
+    return !READS.contains(method.getBareMethodName()) && !LONG_READS.contains(method.getBareMethodName());
   }
 
   /** The channels to two members that are usable, chosen at random. */
@@ -272,7 +279,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       this.options = options;
       isRouted = isRouted(method);
       isRead = READS.contains(method.getBareMethodName());
-      isWrite = !isRead && !"GetOrLease".equals(method.getBareMethodName());
+      isWrite = isWrite(method);
     }
 
     @Override public void start(Listener<R> listener, Metadata headers) { this.listener = listener; this.headers = headers; }

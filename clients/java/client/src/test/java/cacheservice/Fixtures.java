@@ -26,8 +26,20 @@ public final class Fixtures {
     return objects;
   }
 
-  /** No lease expires, so one that is not ended stalls its key until the test fails. Thousands of callers can wait. */
   public static synchronized String address() {
+    try {
+      if (node == null) address = (node = startNode()).inputReader().readLine();
+      return address;
+    } catch (IOException error) {
+      throw new UncheckedIOException(error);
+    }
+  }
+
+  /**
+   * Starts a node, which prints its address. No lease expires, so one that is not ended stalls its key until the test fails.
+   * Thousands of callers can wait.
+   */
+  static Process startNode() throws IOException {
     var script = """
         import sys
         from cacheservice.testing import LocalCluster
@@ -36,14 +48,8 @@ public final class Fixtures {
             print(cluster.addresses[0], flush=True)
             sys.stdin.read()
         """;
-    try {
-      if (node != null) return address;
-      node = new ProcessBuilder(System.getProperty("python", ROOT + "/.venv/bin/python"), "-c", script)
-          .directory(ROOT.toFile()).redirectError(ProcessBuilder.Redirect.INHERIT).start();
-      return address = node.inputReader().readLine();
-    } catch (IOException error) {
-      throw new UncheckedIOException(error);
-    }
+    return new ProcessBuilder(System.getProperty("python", ROOT + "/.venv/bin/python"), "-c", script)
+        .directory(ROOT.toFile()).redirectError(ProcessBuilder.Redirect.INHERIT).start();
   }
 
   public static CacheClient.Builder builder() { return CacheClient.builder(address()).timeout(Duration.ofSeconds(30)); }
