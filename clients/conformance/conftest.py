@@ -34,7 +34,7 @@ def pytest_runtest_setup(item: pytest.Function) -> None:
         return
     one = item.callspec.params.get("adapter") if hasattr(item, "callspec") else None
     if STUB_BUILDERS.keys() & ({one} if one else COMMANDS) and (reason := reason_to_leave_out(item)):
-        pytest.skip(f"a client on the public stubs {reason}")
+        pytest.skip(f"a partial client {reason}")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

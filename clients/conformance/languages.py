@@ -33,4 +33,4 @@ def java(main: str = "ConformanceAdapter") -> list[str]:
 BUILDERS: dict[str, Callable[[], list[str]]] = {"python": python, "go": go, "typescript": typescript}
 """By language, a function that builds the adapter and returns its command."""
 STUB_BUILDERS: dict[str, Callable[[], list[str]]] = {"java": java}
-"""The same for clients on the public stubs. They run only if ADAPTERS names them, and without left_out.py."""
+"""The same for partial clients. They run only if ADAPTERS names them, and without left_out.py."""

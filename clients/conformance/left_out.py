@@ -1,4 +1,4 @@
-"""The scenarios that a client on the public stubs, such as Java's, leaves out. README.md sums them up."""
+"""The scenarios that a partial client, such as Java's, leaves out. README.md sums them up."""
 
 from __future__ import annotations
 
@@ -37,10 +37,6 @@ LEFT_OUT = {
     "cannot report a loader's waits, or that a value was too large": [
         "test_a_failed_loader_says_how_long_it_has_waited_for_other_loads",
         "test_a_value_too_large_for_a_message_is_the_cause_of_later_misses",
-    ],
-    "waits on the node, and does not poll": [
-        "test_a_caller_that_is_queued_asks_once_a_second",
-        "test_a_wait_for_a_load_outlasts_an_overload",
     ],
     "has a limit of its own in an outage, and no share of each origin's": [
         "test_in_an_outage_each_client_keeps_to_its_share",

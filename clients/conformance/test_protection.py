@@ -150,7 +150,7 @@ async def test_a_caller_that_is_queued_asks_once_a_second(
 
 
 async def test_a_thread_does_not_join_a_backed_up_queue_unless_it_asks_to(raw: Client) -> None:
-    """Only Python has a blocking client. It holds the permit itself, so it cannot overtake the queue."""
+    """Python's blocking client holds the permit itself, so it cannot overtake the queue."""
     has_begun, may_end = Event(), Event()
 
     def hold_permit(_: str) -> bytes:
@@ -175,6 +175,37 @@ async def test_a_thread_does_not_join_a_backed_up_queue_unless_it_asks_to(raw: C
             may_end.set()
         assert await holder == await job == await task == b"1"
         await asyncio.to_thread(client.close)
+
+
+async def test_java_leaves_a_backed_up_queue_unless_it_asks_to_wait(
+    adapters: list[Adapter], raw: Client
+) -> None:
+    for adapter in [each for each in adapters if each.language == "java"]:
+        async with adapter.opened(*raw.nodes.targets, wait_ms=HOUR_MS) as client:
+            holder = await begin(client, "orders", 1)
+            job = client("get_or_load", key=new_key("users"), wait_ms=HOUR_MS)
+            for _ in ("queued before it is backed up", "refused at once"):
+                with pytest.raises(CallError, match="ORIGIN_BUSY"):
+                    await client("get_or_load", key=new_key("users"))
+            await end(client, holder, value=1)
+            await client.finish_load(value=2)
+            assert await job == 2
+
+
+async def test_a_permit_is_taken_in_the_name_of_its_client(
+    client: Adapter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the node could not share the permits evenly."""
+    names, begin_load = [], NodeOrigin.begin
+
+    def note(self: NodeOrigin, key: str, token: bytes, query: int, name: int, *others: Any) -> Any:
+        names.append(name)
+        return begin_load(self, key, token, query, name, *others)
+
+    monkeypatch.setattr(NodeOrigin, "begin", note)
+    while len(names) < 20:  # Java's first calls are unary.
+        await end(client, await begin(client, "users", 1), value=1)
+    assert all(names)
 
 
 async def until_the_queue_stands(client: Client) -> None:
@@ -323,6 +354,19 @@ async def test_a_wait_for_a_load_outlasts_an_overload(
     monkeypatch.setattr(Admission, "check", refuse_the_first_polls)
     call = client("get_or_load", key=key)
     await asyncio.wait_for(has_outlasted.wait(), WAIT_SECONDS)
+    await raw.set(key, b"1")
+    assert await call == 1
+
+
+async def test_a_wait_goes_on_while_the_node_has_no_room_for_it(
+    client: Adapter, raw: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusals = asyncio.Queue[None]()
+    await take_lease(raw, key)
+    monkeypatch.setattr(LeaseWaits, "wait", lambda *_: refusals.put(None))
+    call = client("get_or_load", key=key)
+    for _ in range(3):
+        await asyncio.wait_for(refusals.get(), WAIT_SECONDS)
     await raw.set(key, b"1")
     assert await call == 1
 

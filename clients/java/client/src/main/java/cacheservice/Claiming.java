@@ -7,6 +7,7 @@ import static cacheservice.v1.GetOutcome.*;
 import cacheservice.CacheServiceException.*;
 import cacheservice.LocalLoads.Outcome;
 import cacheservice.Nodes.Kind;
+import cacheservice.driver.v1.LeaseOptions;
 import cacheservice.v1.*;
 import io.grpc.Context;
 import java.util.List;
@@ -88,8 +89,9 @@ final class Claiming<T> {
     }
     // Two loaders may be waiting for each other.
     boolean givesUp = !enclosing.isEmpty() && left() > PATIENCE && !needsPermit();
-    var request = GetOrLeaseRequest.newBuilder().setKey(key).setLeaseSeconds(options.lease).addAllLoadingKeys(enclosing).build();
-    var call = nodes.call(CacheServiceGrpc.getGetOrLeaseMethod(), Kind.WAITING, givesUp ? PATIENCE : left(), request, callbacks);
+    // Only the topology says whether a nested load needs a permit.
+    var call = enclosing.isEmpty() ? read(nodes.router.topology(), left())
+        : client.topology().exceptionally(error -> nodes.router.topology()).thenCompose(topology -> read(topology, givesUp ? PATIENCE : left()));
     var answer = new CompletableFuture<GetOrLeaseResponse>();
     call.whenComplete((response, error) -> {
       if (error != null) answer.completeExceptionally(error);
@@ -101,12 +103,20 @@ final class Claiming<T> {
     watch(answer, 250 * MS, Math.min(Math.max(quarter, 750 * MS), 2 * nodes.timeout));
     then(answer, (response, error) -> {
       if (error == null) use(response, undecodable);
-      // A node keeps threads out of a queue that is backed up, but this caller has chosen to wait.
+      // Threads are kept out of a queue that is backed up, but this caller has chosen to wait.
       else if (error instanceof OriginBusy && options.maxWait > 0 && left() > SECOND) nodes.unlessDone(result, SECOND / 2, () -> ask(undecodable));
       else if (error instanceof DeadlineExceeded && !givesUp || error instanceof Overloaded && left() < nodes.timeout) fail(error);
       else if (Nodes.isTransient(error) || error instanceof Internal || error instanceof ResourceExhausted) loadLocally(0, 0);
       else fail(error);
     });
+  }
+
+  private CompletableFuture<GetOrLeaseResponse> read(Topology topology, long limit) {
+    boolean isNested = !enclosing.isEmpty();
+    var request = cacheservice.driver.v1.GetRequest.newBuilder().setKey(key).setLeaseSeconds(options.lease).setInLoader(isNested)
+        .setLease(LeaseOptions.newBuilder().setNeedsPermit(isNested && !sharesPermit(topology)));
+    boolean mayQueue = topology.getMembersCount() == 0 || originOf(topology, key).getMaxConcurrentLoads() > 0;
+    return new LeasedRead(nodes, request.build(), limit, mayQueue, result, callbacks).result;
   }
 
   /** A node that hangs looks like one that waits for a load, so only a probe can end the call. */
@@ -123,12 +133,16 @@ final class Claiming<T> {
   }
 
   private boolean needsPermit() {
-    var origin = originOf(key);
-    return origin.getMaxConcurrentLoads() > 0 && enclosing.stream().map(this::originOf).noneMatch(origin::equals);
+    var topology = nodes.router.topology();
+    return originOf(topology, key).getMaxConcurrentLoads() > 0 && !sharesPermit(topology);
   }
 
-  private OriginSettings originOf(String key) {
-    var origins = nodes.router.topology().getOriginsList();
+  private boolean sharesPermit(Topology topology) {
+    return enclosing.stream().map(each -> originOf(topology, each)).anyMatch(originOf(topology, key)::equals);
+  }
+
+  private static OriginSettings originOf(Topology topology, String key) {
+    var origins = topology.getOriginsList();
     return origins.stream().filter(origin -> origin.getNamespacesList().contains(StoredClient.namespaceOf(key))).findFirst()
         .orElse(origins.isEmpty() ? OriginSettings.getDefaultInstance() : origins.get(0));
   }

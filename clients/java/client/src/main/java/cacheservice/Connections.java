@@ -25,7 +25,7 @@ final class Connections extends ManagedChannel {
 
   /** The call must be started. */
   @Override public <Q, R> ClientCall<Q, R> newCall(MethodDescriptor<Q, R> method, CallOptions options) {
-    if (!"GetOrLease".equals(method.getBareMethodName())) return first.newCall(method, options);
+    if (!PrimaryRouter.mayWait(method)) return first.newCall(method, options);
     int index = reserve();
     return new ForwardingClientCall.SimpleForwardingClientCall<>(channel(index).newCall(method, options)) {
       @Override public void start(Listener<R> listener, Metadata headers) {

@@ -7,6 +7,7 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import cacheservice.driver.v1.DriverServiceGrpc;
 import cacheservice.driver.v1.ExchangeRequest;
 import cacheservice.driver.v1.ExchangeResponse;
+import cacheservice.v1.CacheServiceGrpc;
 import com.google.common.util.concurrent.MoreExecutors;
 import com.google.protobuf.InvalidProtocolBufferException;
 import io.grpc.*;
@@ -38,6 +39,7 @@ final class Exchange extends ClientCall.Listener<ExchangeResponse> {
   /** A stream stays on its connection when the node asks for a new one, and so would keep a certificate that was replaced. */
   static final long MAX_AGE = 10 * SECOND;
 
+  private final Channel channel;
   private final ClientCall<ExchangeRequest, ExchangeResponse> stream;
   private final ScheduledExecutorService timer;
   /** By batch id. A call that has expired stays until its response, because the node still counts it. */
@@ -52,6 +54,7 @@ final class Exchange extends ClientCall.Listener<ExchangeResponse> {
   private boolean hasEnded;
 
   Exchange(Channel channel, Metadata headers, ScheduledExecutorService timer) {
+    this.channel = channel;
     this.timer = timer;
     stream = channel.newCall(DriverServiceGrpc.getExchangeMethod(), CallOptions.DEFAULT.withExecutor(MoreExecutors.directExecutor()));
     stream.start(this, headers);
@@ -169,7 +172,7 @@ final class Exchange extends ClientCall.Listener<ExchangeResponse> {
     void fail(Status status, boolean mayBeExecuted) { finish(mayBeExecuted, listener -> listener.onClose(status, new Metadata())); }
 
     void receive(ExchangeResponse response) {
-      finish(!response.hasRefused(), listener -> {
+      boolean isAwaited = finish(!response.hasRefused(), listener -> {
         try {
           if (response.hasRefused()) throw StatusProto.toStatusException(response.getRefused());
           listener.onMessage(form.response(response));
@@ -182,17 +185,21 @@ final class Exchange extends ClientCall.Listener<ExchangeResponse> {
         }
         listener.onClose(Status.OK, new Metadata());
       });
+      var release = isAwaited ? null : form.unwantedLease(response);
+      if (release != null) Context.ROOT.run(() -> CacheServiceGrpc.newFutureStub(channel).withDeadlineAfter(10 * SECOND, NANOSECONDS).releaseLease(release));
     }
 
-    private void finish(boolean mayBeExecuted, Consumer<Listener<R>> report) {
+    /** Returns false if the call has ended before. */
+    private boolean finish(boolean mayBeExecuted, Consumer<Listener<R>> report) {
       Listener<R> waiting;
       synchronized (this) {
         waiting = listener;
         listener = null;
       }
-      if (waiting == null) return;
+      if (waiting == null) return false;
       if (!mayBeExecuted) permission.onSent.accept(false);
       executor.execute(Context.ROOT.wrap(() -> report.accept(waiting)));
+      return true;
     }
   }
 }

@@ -12,10 +12,13 @@ import cacheservice.driver.v1.FlatRequest;
 import cacheservice.driver.v1.GetColumns;
 import cacheservice.driver.v1.GetResultColumns;
 import cacheservice.driver.v1.KeyOperation;
+import cacheservice.driver.v1.KeyResult;
 import cacheservice.driver.v1.SetColumns;
 import cacheservice.v1.*;
 import com.google.protobuf.ByteString;
 import com.google.protobuf.InvalidProtocolBufferException;
+import com.google.protobuf.Message;
+import com.google.protobuf.Parser;
 import io.grpc.MethodDescriptor;
 import io.grpc.StatusException;
 import io.grpc.protobuf.StatusProto;
@@ -33,11 +36,16 @@ interface ExchangeForm<R> {
   /** @throws StatusException if the unary call would have failed */
   R response(ExchangeResponse response) throws StatusException, InvalidProtocolBufferException;
 
+  /** Ends the lease in a response that comes too late for its caller, since a message cannot be cancelled. Null if there is none. */
+  default ReleaseLeaseRequest unwantedLease(ExchangeResponse response) { return null; }
+
   /** Returns null for a call that has no such form. Reads of batches get only outcomes and values. */
   @SuppressWarnings("unchecked")
   static <Q, R> ExchangeForm<R> of(MethodDescriptor<Q, R> method, Q request) {
     ExchangeForm<?> form = null;
-    if (method == GET_VALUE) form = get((GetRequest) request);
+    if (request instanceof GetRequest get) form = get(get, method == GET_VALUE);
+    else if (request instanceof cacheservice.driver.v1.GetRequest get) form = LeasedForm.of(method, get);
+    else if (request instanceof ReleaseLeaseRequest release) form = release(release);
     else if (request instanceof SetRequest set) form = set(set);
     else if (request instanceof DeleteRequest delete) form = delete(delete);
     else if (request instanceof BatchGetRequest batch) form = batchGet(batch);
@@ -76,11 +84,23 @@ interface ExchangeForm<R> {
         .setTtlMs(0).setFirst(0).setSecond(0).setThird(0);
   }
 
+  /** Any request of the field {@code number} of {@link KeyOperation}. The driver's types extend the public ones. */
+  static <R> ExchangeForm<R> rpc(int number, String key, Attempt attempt, boolean isWrite, Message request, Parser<R> parser) {
+    if (request.getSerializedSize() >= MAX_FLAT_BYTES) return null;
+    return new Flat<>(flat(FLAT_KIND_KEY_RPC, key, attempt, request.toByteString()).setFirst(number), isWrite, response -> {
+      if (response.hasFlat()) return parser.parseFrom(response.getFlat().getValue());
+      var result = response.getOperations().getResults(0).getField(KeyResult.getDescriptor().findFieldByNumber(number));
+      return parser.parseFrom(((Message) result).toByteString());
+    });
+  }
+
   /** Such a key is invalid, and a message above the node's limit would end the stream for all its calls. */
   private static boolean isHuge(String key) { return key.length() >= MAX_FLAT_BYTES; }
 
-  private static ExchangeForm<GetResponse> get(GetRequest request) {
-    if (request.getInLoader() || isHuge(request.getKey())) return null;
+  private static ExchangeForm<GetResponse> get(GetRequest request, boolean isValueEnough) {
+    if (!isValueEnough || request.getInLoader() || isHuge(request.getKey())) {
+      return rpc(KeyOperation.GET_FIELD_NUMBER, request.getKey(), Attempt.getDefaultInstance(), false, request, GetResponse.parser());
+    }
     return new Flat<>(flat(FLAT_KIND_GET, request.getKey(), Attempt.getDefaultInstance(), ByteString.EMPTY), false, response -> response.hasFlat()
         ? GetResponse.newBuilder().setOutcomeValue(response.getFlat().getOutcome()).setValue(response.getFlat().getValue()).build()
         : row(response.getGet(), 0));
@@ -93,9 +113,7 @@ interface ExchangeForm<R> {
   private static ExchangeForm<SetResponse> set(SetRequest request) {
     if (request.getSerializedSize() >= MAX_FLAT_BYTES) return null;
     if (!isPlain(request)) {
-      var fields = flat(FLAT_KIND_KEY_RPC, request.getKey(), request.getAttempt(), request.toBuilder().clearAttempt().build().toByteString());
-      return new Flat<>(fields.setFirst(KeyOperation.SET_FIELD_NUMBER), true, response ->
-          SetResponse.parseFrom(response.hasFlat() ? response.getFlat().getValue() : response.getOperations().getResults(0).getSet().toByteString()));
+      return rpc(KeyOperation.SET_FIELD_NUMBER, request.getKey(), request.getAttempt(), true, request.toBuilder().clearAttempt().build(), SetResponse.parser());
     }
     var fields = flat(FLAT_KIND_SET, request.getKey(), request.getAttempt(), request.getValue());
     return new Flat<>(fields.setTtlMs(ms(request.getTtlSeconds())).setFirst(ms(request.getStaleSeconds())), true, response ->
@@ -114,7 +132,9 @@ interface ExchangeForm<R> {
   }
 
   private static ExchangeForm<DeleteResponse> delete(DeleteRequest request) {
-    if (request.hasIfVersion() || isHuge(request.getKey())) return null;
+    if (request.hasIfVersion() || isHuge(request.getKey())) {
+      return rpc(KeyOperation.DELETE_FIELD_NUMBER, request.getKey(), request.getAttempt(), true, request.toBuilder().clearAttempt().build(), DeleteResponse.parser());
+    }
     return new Flat<>(flat(FLAT_KIND_DELETE, request.getKey(), request.getAttempt(), ByteString.EMPTY), true, response -> {
       if (response.hasOperations()) return response.getOperations().getResults(0).getDelete();
       if (response.hasDelete()) return row(response.getDelete(), 0);
@@ -124,6 +144,10 @@ interface ExchangeForm<R> {
 
   private static DeleteResponse row(DeleteResultColumns columns, int row) {
     return DeleteResponse.newBuilder().setOutcome(columns.getOutcomes(row)).setVersion(columns.getVersions(row)).build();
+  }
+
+  private static ExchangeForm<ReleaseLeaseResponse> release(ReleaseLeaseRequest request) {
+    return rpc(KeyOperation.RELEASE_FIELD_NUMBER, request.getKey(), Attempt.getDefaultInstance(), false, request, ReleaseLeaseResponse.parser());
   }
 
   private static ExchangeForm<BatchGetResponse> batchGet(BatchGetRequest request) {

@@ -22,7 +22,7 @@ final class Nodes {
   enum Kind {
     /** A read, or the end of a lease, whose token makes it safe. */
     PLAIN,
-    /** {@code GetOrLease}, each attempt of which may take all the time. */
+    /** A read that asks for a lease, each attempt of which may take all the time. */
     WAITING,
     /** A write with a request id. */
     WRITE,

@@ -5,6 +5,7 @@ import static cacheservice.v1.MemberState.*;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.*;
 
+import cacheservice.driver.v1.DriverServiceGrpc;
 import cacheservice.near.Holder;
 import cacheservice.v1.*;
 import com.dynatrace.hash4j.hashing.Hashing;
@@ -90,7 +91,12 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
   /** The other services answer for the node that is called. */
   static boolean isRouted(MethodDescriptor<?, ?> method) {
     var service = method.getServiceName();
-    return CacheServiceGrpc.SERVICE_NAME.equals(service) || CollectionServiceGrpc.SERVICE_NAME.equals(service);
+    return CacheServiceGrpc.SERVICE_NAME.equals(service) || CollectionServiceGrpc.SERVICE_NAME.equals(service) || mayWait(method);
+  }
+
+  /** Whether the call may wait for another caller's load. */
+  static boolean mayWait(MethodDescriptor<?, ?> method) {
+    return "GetOrLease".equals(method.getBareMethodName()) || DriverServiceGrpc.getGetMethod().getFullMethodName().equals(method.getFullMethodName());
   }
 
   /** Takes a method that {@link #isRouted}. */
@@ -278,7 +284,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       this.method = method;
       this.options = options;
       isRouted = isRouted(method);
-      isRead = READS.contains(method.getBareMethodName());
+      isRead = READS.contains(method.getBareMethodName()) && !mayWait(method);
       isWrite = isWrite(method);
     }
 

@@ -186,7 +186,7 @@ final class StoredClient {
     return nodes.call(method, Kind.REMOVAL, nodes.isDown() ? nodes.timeout : Math.max(nodes.timeout, 10 * SECOND), request);
   }
 
-  private CompletableFuture<Topology> topology() {
+  CompletableFuture<Topology> topology() {
     var known = nodes.router.topology();
     if (known.getMembersCount() > 0) return completedFuture(known);
     return nodes.call(ClusterServiceGrpc.getDescribeMethod(), Kind.PLAIN, nodes.timeout, DescribeRequest.getDefaultInstance())

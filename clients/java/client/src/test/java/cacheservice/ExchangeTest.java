@@ -5,6 +5,8 @@ import static cacheservice.v1.CacheServiceGrpc.*;
 import static java.util.concurrent.TimeUnit.SECONDS;
 import static org.junit.jupiter.api.Assertions.*;
 
+import cacheservice.driver.v1.DriverServiceGrpc;
+import cacheservice.driver.v1.LeaseOptions;
 import cacheservice.v1.*;
 import com.google.protobuf.ByteString;
 import io.grpc.*;
@@ -24,6 +26,7 @@ class ExchangeTest {
   final List<Boolean> sent = new CopyOnWriteArrayList<>();
   final String key = "test:" + UUID.randomUUID();
   final GetRequest read = GetRequest.newBuilder().setKey(key).build();
+  final cacheservice.driver.v1.GetRequest leasedRead = leasedRead(key);
 
   @AfterEach void close() {
     channel.shutdownNow();
@@ -50,6 +53,10 @@ class ExchangeTest {
 
   static SetRequest.Builder write(String key, String value) { return SetRequest.newBuilder().setKey(key).setValue(ByteString.copyFromUtf8(value)); }
 
+  static cacheservice.driver.v1.GetRequest leasedRead(String key) {
+    return cacheservice.driver.v1.GetRequest.newBuilder().setKey(key).setLease(LeaseOptions.getDefaultInstance()).build();
+  }
+
   /** Makes calls of all forms, and returns what the client uses of their results. */
   String run(boolean onStream, String key) throws InterruptedException {
     var results = new ArrayList<Object>();
@@ -63,18 +70,30 @@ class ExchangeTest {
     for (var write : writes) {
       results.add(call(onStream, getSetMethod(), write.build()));
       results.add(call(onStream, ExchangeForm.GET_VALUE, get));
-      results.add(Math.round(newBlockingStub(channel).get(get).getTtlSeconds() / 3_600));
+      results.add(call(onStream, ExchangeForm.GET_VALUE, get.toBuilder().setInLoader(true).build()));
+      results.add(Math.round(((GetResponse) call(onStream, getGetMethod(), get)).getTtlSeconds() / 3_600));
     }
+    long version = ((GetResponse) call(onStream, getGetMethod(), get)).getVersion();
+    for (long each : List.of(version + 1, version)) results.add(call(onStream, getDeleteMethod(), DeleteRequest.newBuilder().setKey(key).setIfVersion(each).build()));
+    for (var method : List.of(DriverServiceGrpc.getGetMethod(), LeasedForm.GET_UNDER_LIMIT)) {
+      var miss = (cacheservice.driver.v1.GetResponse) call(onStream, method, leasedRead(key).toBuilder().setLeaseSeconds(600).build());
+      var release = ReleaseLeaseRequest.newBuilder().setKey(key).setLeaseToken(miss.getLeaseToken()).build();
+      results.addAll(List.of(miss, call(onStream, method, leasedRead(key)), call(onStream, method, leasedRead(hash))));
+      for (int i = 0; i < 2; i++) results.add(call(onStream, getReleaseLeaseMethod(), release));
+    }
+    call(onStream, getSetMethod(), write(key, "").build());
     results.add(call(onStream, ExchangeForm.GET_VALUE, get.toBuilder().setKey(hash).build()));
     for (int i = 0; i < 2; i++) results.add(call(onStream, getDeleteMethod(), DeleteRequest.newBuilder().setKey(key).build()));
     var batch = BatchSetRequest.newBuilder().addRequests(write(key, "e").setTtlSeconds(3_600)).addRequests(write(keys.get(1), "f".repeat(40_000)));
     results.add(call(onStream, getBatchSetMethod(), batch.build()));
     results.add(Math.round(newBlockingStub(channel).get(get).getTtlSeconds() / 3_600));
     results.add(call(onStream, ExchangeForm.GET_VALUE, get.toBuilder().setKey(keys.get(1)).build()));
+    results.add(call(onStream, getGetMethod(), get.toBuilder().setKey(keys.get(1)).build()));
+    results.add(call(onStream, DriverServiceGrpc.getGetMethod(), leasedRead(keys.get(1))));
     results.add(call(onStream, getBatchGetMethod(), BatchGetRequest.newBuilder().addAllKeys(keys).build()));
     results.add(call(onStream, getBatchDeleteMethod(), BatchDeleteRequest.newBuilder().addAllKeys(keys).build()));
     return results.toString().replace(key, "KEY").replaceAll("(WRONG_KIND).*", "$1") // Its details have a version and an age.
-        .replaceAll("(?m)^ *(version|replicas|ttl_seconds|age_seconds|served_by): .*\n", "");
+        .replaceAll("(?m)^ *(version|replicas|ttl_seconds|age_seconds|served_by|lease_token|ticket): .*\n", "");
   }
 
   @Test void callsOnTheStreamHaveTheResultsOfUnaryOnes() throws InterruptedException {
@@ -116,6 +135,27 @@ class ExchangeTest {
       var permitted = options.withOption(Exchange.PERMISSION, lasting(50 * SECOND));
       while (sent.isEmpty()) ClientCalls.futureUnaryCall(client.stored.nodes.router.newCall(ExchangeForm.GET_VALUE, permitted), read).get();
       assertTrue(sent.get(0));
+      sent.clear();
+      while (sent.isEmpty()) ClientCalls.futureUnaryCall(client.stored.nodes.router.newCall(DriverServiceGrpc.getGetMethod(), permitted), leasedRead).get();
+      assertTrue(sent.get(0));
+    }
+  }
+
+  @Test void aWaitForALoadStaysOffTheStream() {
+    var wait = leasedRead.toBuilder().setLease(LeaseOptions.newBuilder().setWaitMs(1)).build();
+    assertNull(ExchangeForm.of(DriverServiceGrpc.getGetMethod(), wait));
+  }
+
+  @Test void aLeaseThatComesAfterItsCallHasEndedIsReleased() throws Exception {
+    for (var method : List.of(DriverServiceGrpc.getGetMethod(), LeasedForm.GET_UNDER_LIMIT)) {
+      var call = onceOpen(method, leasedRead, SECOND);
+      synchronized (exchange) { // It holds the response back.
+        assertTrue(ClientCalls.futureUnaryCall(call, leasedRead).cancel(true));
+      }
+      call(true, getGetMethod(), read);
+      try (var client = Fixtures.client()) {
+        assertTrue(client.claim(key, EntryOptions.of(ValueCodec.text())).mustLoad());
+      }
     }
   }
 
@@ -129,6 +169,7 @@ class ExchangeTest {
   @Test void aHugeKeyStaysOffTheStreamWhichItWouldEnd() {
     var huge = "k".repeat(ExchangeForm.MAX_FLAT_BYTES);
     assertNull(ExchangeForm.of(ExchangeForm.GET_VALUE, GetRequest.newBuilder().setKey(huge).build()));
+    assertNull(ExchangeForm.of(LeasedForm.GET_UNDER_LIMIT, leasedRead(huge)));
     assertNull(ExchangeForm.of(getDeleteMethod(), DeleteRequest.newBuilder().setKey(huge).build()));
     assertNull(ExchangeForm.of(getBatchGetMethod(), BatchGetRequest.newBuilder().addKeys(key).addKeys(huge).build()));
     assertNull(ExchangeForm.of(getBatchDeleteMethod(), BatchDeleteRequest.newBuilder().addKeys(key).addKeys(huge).build()));
