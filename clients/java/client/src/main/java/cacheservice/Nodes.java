@@ -45,6 +45,7 @@ final class Nodes {
   private final Map<String, ClockReading> clocks = new ConcurrentHashMap<>();
   private volatile CompletableFuture<Boolean> probe = CompletableFuture.completedFuture(true);
   private volatile boolean isDown, isClosed;
+  private volatile long wakesAt = System.nanoTime();
 
   Nodes(List<String> addresses, ChannelCredentials credentials, String serverName, Metadata headers, long timeout, NearCache nearCache) {
     this.timeout = timeout;
@@ -116,9 +117,20 @@ final class Nodes {
 
   /** Runs a task after a delay, unless {@code future} is done by then. */
   void unlessDone(CompletableFuture<?> future, long delay, Runnable task) {
+    if (future.isDone()) return;
+    keepAsleep(delay);
     Runnable guarded = () -> { if (!future.isDone()) task.run(); };
     var scheduled = timer.schedule(() -> executor.execute(guarded), delay, NANOSECONDS);
     future.whenComplete((result, error) -> scheduled.cancel(false));
+  }
+
+  /** The timer's thread is woken for each task that comes first in its queue. So one that is never cancelled stays ahead of them. */
+  private void keepAsleep(long delay) {
+    long now = System.nanoTime(), left = wakesAt - now;
+    if (left > 0 && left <= delay) return;
+    long ahead = Math.min(delay, SECOND);
+    wakesAt = now + ahead;
+    timer.schedule(() -> {}, ahead, NANOSECONDS);
   }
 
   /** Whether the latest probe found no node. Probes then continue in the background. */
