@@ -190,7 +190,7 @@ export class Cache<T = unknown> {
   /** Deletes the entry, and keeps a load in progress from being cached. Returns whether an entry was deleted. */
   delete(key: string, options: DeleteOptions = {}, ...surplus: []): Promise<boolean> {
     return this.#call("delete", FIELDS.delete, options, surplus, (scope) =>
-      this.#delete(this.core.names().key(key), check.version(options.ifVersion), scope),
+      this.#delete(this.core.names().key(key), check.version(options.ifVersion), scope).then(isDeleted),
     );
   }
 
@@ -268,8 +268,8 @@ export class Cache<T = unknown> {
     return this.#call("delete_many", FIELDS.call, options, surplus, async (scope) => {
       const names = this.core.names();
       const stored = check.keys(keys).map((key) => names.key(key));
-      const deleted = await allEnded(stored.map((key) => this.#delete(key, undefined, scope)));
-      return deleted.filter(Boolean).length;
+      const results = await allEnded(stored.map((key) => this.#delete(key, undefined, scope)));
+      return results.filter(isDeleted).length;
     });
   }
 
@@ -418,10 +418,9 @@ export class Cache<T = unknown> {
     throw error;
   }
 
-  async #delete(key: string, ifVersion: bigint | undefined, scope: Scope): Promise<boolean> {
+  #delete(key: string, ifVersion: bigint | undefined, scope: Scope): Promise<driver.KeyResult> {
     const request = driver.DeleteRequest.create({ key, ifVersion });
-    const { outcome } = await this.#execute("delete", request, ifVersion ? Effect.Once : Effect.Idempotent, scope);
-    return outcome === pb.DeleteOutcome.DELETED;
+    return this.core.router.operation(key, { delete: request }, ifVersion ? Effect.Once : Effect.Idempotent, scope);
   }
 
   async #execute<K extends keyof driver.KeyOperation & keyof driver.KeyResult>(
@@ -590,7 +589,10 @@ function throttledWarnings(): (error: CacheError) => void {
 }
 
 /** Like Promise.all, but rejects only when all writes have ended, so that none overtakes the caller's next one. */
-async function allEnded<T>(writes: Promise<T>[]): Promise<T[]> {
-  await Promise.allSettled(writes);
-  return Promise.all(writes);
+function allEnded<T>(writes: Promise<T>[]): Promise<T[]> {
+  return Promise.all(writes).catch(() => Promise.allSettled(writes).then(() => Promise.all(writes)));
+}
+
+function isDeleted(result: driver.KeyResult): boolean {
+  return result.delete!.outcome === pb.DeleteOutcome.DELETED;
 }
