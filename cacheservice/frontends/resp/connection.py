@@ -135,11 +135,14 @@ class Port:
         """`StampedeGuard.revise`, if a namespace is protected."""
         self.tasks: set[asyncio.Task[object]] = set()
         """Tasks that are cancelled when the port closes."""
+        self._loop = asyncio.get_running_loop()
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.create_task(coroutine)
-        self.tasks.add(task)
-        task.add_done_callback(self.tasks.discard)
+    def spawn(self, coroutine: Coroutine[Any, Any, T], is_eager: bool = False) -> asyncio.Task[T]:
+        """Runs a coroutine as a task. If it `is_eager`, it has run until it first waits on return."""
+        task = asyncio.Task(coroutine, loop=self._loop, eager_start=is_eager)
+        if not task.done():
+            self.tasks.add(task)
+            task.add_done_callback(self.tasks.discard)
         return task
 
 
@@ -381,12 +384,18 @@ class Connection(Client):
         is_drained = self._begin_commands()
         if self.is_closed:
             self._clean_up()
-        elif self._replies:
+        elif self._replies and not self._awaits_exec():
             self._send_replies()
         self._needs_input = is_drained
         self.regulate()
         if is_drained and self._has_input_ended and not (self.budget.unsent or self.transport.is_closing()):
             self.transport.close()
+
+    def _awaits_exec(self) -> bool:
+        """Whether the only replies are those to MULTI and its commands, which can leave with that to EXEC."""
+        count = len(self._replies)
+        is_executing = self.is_busy and self._alone is not None and self.last_command == b"exec"
+        return is_executing and count <= COMMANDS_PER_STEP and count == len(self.multi.commands) + 1
 
     def _begin_commands(self) -> bool:
         """Begins commands until one has to wait or the turn is over. Returns whether more input is needed."""
@@ -625,8 +634,11 @@ class Connection(Client):
 
     def _reply(self, reply: object) -> None:
         if isinstance(reply, CoroutineType):
-            reply = Deferred(self.port.spawn(reply))
-        if isinstance(reply, Deferred):
+            self.is_busy = True
+            task = self.port.spawn(reply, is_eager=True)
+            self.is_busy = False
+            self._reply(outcome_of(Deferred(task)) if task.done() else Deferred(task))
+        elif isinstance(reply, Deferred):
             self.is_busy = True
             reply.future.add_done_callback(partial(self._on_command_done, reply))
         elif self.tally is not None:

@@ -183,7 +183,8 @@ def reply_too_large(gateway: Gateway) -> Error:
 async def _run_split(context: CommandContext, split: Split) -> list[Reply]:
     with held_parts(context, split.part_count):
         for index in range(split.part_count):
-            await _pause_between_steps(context, index)
+            if index and index % COMMANDS_PER_STEP == 0:
+                await context.gateway.scheduler.pause("command")
             split.add_next()
         outcomes = await _execute(
             context, (build(indivisible(group), context.version, context.database) for group in split.groups)
@@ -193,11 +194,6 @@ async def _run_split(context: CommandContext, split: Split) -> list[Reply]:
         for group, outcome in zip(split.groups, outcomes, strict=True)
     ]
     return split.replies(responses)
-
-
-async def _pause_between_steps(context: CommandContext, done: int) -> None:
-    if done and done % COMMANDS_PER_STEP == 0:
-        await context.gateway.scheduler.pause("command")
 
 
 async def _execute(
@@ -237,7 +233,8 @@ async def _next_window(context: CommandContext, transactions: Iterator[Transacti
         size += transaction.request.size()
         if size > MAX_WINDOW_BYTES or len(window) == MAX_WINDOW_KEYS:
             break
-        await _pause_between_steps(context, len(window))
+        if len(window) % COMMANDS_PER_STEP == 0:
+            await context.gateway.scheduler.pause("command")
     return window
 
 

@@ -1,10 +1,11 @@
-"""Lets the transactions and scripts of all connections take turns."""
+"""Lets the commands that run outside a window, such as EXEC, take turns with those of other connections."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from time import monotonic
 from typing import TypeVar
 
@@ -24,10 +25,11 @@ class TurnQueue:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._steps: deque[Callable[[], None]] = deque()
-        self._is_scheduled = False
+        self._used: float | None = None
+        """Seconds that the steps of this turn have taken; None if it has had none."""
 
     def call(self, function: Callable[..., T], *args: object) -> asyncio.Future[T]:
-        """Queues a call, and returns the future of its outcome. Cancelling the future skips the call."""
+        """Makes a call now, or else queues it. Cancelling the future of its outcome skips a queued call."""
         future: asyncio.Future[T] = self._loop.create_future()
 
         def step() -> None:
@@ -38,21 +40,20 @@ class TurnQueue:
                     future.set_exception(error)
 
         self._steps.append(step)
-        self._schedule()
+        self._run_steps()
         return future
 
-    def _schedule(self) -> None:
-        if self._steps and not self._is_scheduled:
-            self._is_scheduled = True
-            self._loop.call_soon(self._turn)
+    def _run_steps(self) -> None:
+        is_new_turn = self._used is None
+        self._used = self._used or 0.0
+        while self._steps and (used := self._used) <= TURN_SECONDS:
+            began, self._used = monotonic(), inf  # So that no step begins within another.
+            self._steps.popleft()()
+            self._used = used + monotonic() - began
+        if is_new_turn:
+            self._loop.call_soon(self._next_turn)
 
-    def _turn(self) -> None:
-        until = monotonic() + TURN_SECONDS
-        try:
-            while self._steps:
-                self._steps.popleft()()
-                if monotonic() >= until:
-                    break
-        finally:
-            self._is_scheduled = False
-            self._schedule()
+    def _next_turn(self) -> None:
+        self._used = None
+        if self._steps:
+            self._run_steps()

@@ -35,12 +35,41 @@ async def test_steps_share_an_iteration_until_its_time_is_used(
     assert await asyncio.gather(*[queue.call(step) for _ in expected]) == expected
 
 
-async def test_a_cancelled_call_is_skipped_and_an_error_reaches_its_caller() -> None:
+async def test_a_cancelled_call_is_skipped_and_an_error_reaches_its_caller(monkeypatch) -> None:
+    monkeypatch.setattr(turns, "TURN_SECONDS", 0)
     queue, items = TurnQueue(), [1]
+    assert queue.call(len, items).result() == 1
     queue.call(items.pop).cancel()
     assert await queue.call(items.pop) == 1
     with pytest.raises(IndexError):
         await queue.call(items.pop)
+
+
+async def test_no_call_begins_within_another():
+    queue = TurnQueue()
+    assert not await queue.call(lambda: queue.call(int).done())
+
+
+async def test_a_command_that_waits_for_nothing_ends_within_its_turn(cluster, redis):
+    await redis.pipeline("MULTI", "INCR a")
+    [connection] = redis_connections(cluster.servers["n1"])
+    connection.data_received(b"EXEC\r\n")
+    assert not connection.is_busy
+    assert await redis.receive() == [1]
+
+
+async def test_a_waiting_transaction_holds_up_no_earlier_reply(redis, monkeypatch):
+    turn = asyncio.Event()
+
+    async def call(_queue, function, *args):
+        await turn.wait()
+        return function(*args)
+
+    monkeypatch.setattr(TurnQueue, "call", call)
+    redis.send("ECHO earlier", "MULTI", "INCR a", "EXEC")
+    assert await redis.receive() == b"earlier"
+    turn.set()
+    assert [await redis.receive() for _ in range(3)] == [b"OK", b"QUEUED", [1]]
 
 
 async def test_transactions_take_turns(cluster: RedisCluster, monkeypatch: pytest.MonkeyPatch) -> None:
