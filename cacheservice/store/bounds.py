@@ -30,7 +30,7 @@ BATCHES_PER_USE = 4
 
 That still ranks entries well enough for handoff, and saves a tenth of the time of a large read.
 """
-REMOVALS_PER_STEP = 16
+REMOVALS_PER_STEP = 32
 """Maximum number of entries that one step of an invalidation or a flush removes.
 
 It is small because the store's caller spends several times as long on each entry as the store does.

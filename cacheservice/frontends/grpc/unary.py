@@ -26,6 +26,7 @@ from cacheservice.server.gateway import (
     Operation,
     Result,
     Set,
+    SetResult,
 )
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.wire.flat import read_only_key
@@ -139,6 +140,8 @@ class KeyServicer:
         """Tries to release the leases of invalid writes, so that nobody waits for their values."""
         releases: list[Operation] = []
         for row, result in enumerate(results):
+            if isinstance(result, SetResult):  # Compiled, this test is much faster than the next.
+                continue
             if isinstance(result, InvalidArgument) and requests[row].lease_token:
                 with suppress(InvalidArgument):
                     releases.append(decode.release_of_invalid(requests[row], result))

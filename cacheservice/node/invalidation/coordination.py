@@ -459,7 +459,7 @@ class Invalidations:
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
         await self._sweeper.publish([sweep], publish_at - self._clock.now_ms())
-        applied = {self._node_id: await self._applied(sweep.removed, tombstones, durable), **remote}
+        applied = {self._node_id: await self._applied(Counter(sweep.removed), tombstones, durable), **remote}
         if any(each.is_unsaved for each in applied.values()):
             saved = {node_id for node_id, each in applied.items() if not each.is_unsaved}
             await self._save_version(tombstones[0].version, saved, fail_at)

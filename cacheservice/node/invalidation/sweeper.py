@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from contextvars import copy_context
 
 from cacheservice.errors import NotReady
 from cacheservice.node.invalidation.sweeps import Sweeps
+from cacheservice.node.invalidation.swept_keys import SweptKeys
 from cacheservice.node.memory.budgets import Budgets, text_bytes
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone, plain_kind
+from cacheservice.node.tombstones.tombstones import RangeTombstone
 from cacheservice.node.tombstones.unswept import Sweep
 
 MAX_UNSWEPT_BYTES = 32 << 20
@@ -59,9 +59,7 @@ class Sweeper:
 
     def begin(self, tombstones: list[RangeTombstone]) -> Sweep:
         """Puts range tombstones of one kind and version in force for every access to the store."""
-        # In the caller's context, whichever task finds the entry: the causes of misses name the caller.
-        context = copy_context()
-        sweep = Sweep(tombstones, lambda key, tombstone: context.run(self._removed, key, tombstone))
+        sweep = Sweep(tombstones, SweptKeys(self._shard, tombstones[0].kind, self._is_primary).report)
         self._shard.unswept.begin(sweep)
         if self._sweeps.may_cover_any(tombstones[0].kind, [each.pattern for each in tombstones]):
             task = self._tasks[sweep] = asyncio.create_task(self._run(sweep))
@@ -93,12 +91,6 @@ class Sweeper:
         self._shard.unswept.end(sweep)
         if sweep in self._accounts:
             self._budget.charge(self._accounts.pop(sweep), -_size_of(sweep))
-
-    def _removed(self, key: str, tombstone: RangeTombstone) -> bool:
-        self._shard.observer.invalidated(key, tombstone)
-        if plain_kind(tombstone.kind) is RangeKind.TAG:  # A request for a lease names no tags.
-            self._shard.loading.changed(key)
-        return self._is_primary(key)
 
 
 def _size_of(sweep: Sweep) -> int:

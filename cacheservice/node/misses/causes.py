@@ -56,6 +56,8 @@ _UNKNOWN: Final = int(MissCause.UNKNOWN)
 _EXPIRED: Final = int(MissCause.EXPIRED)
 _EVICTED: Final = int(MissCause.EVICTED)
 _DELETED: Final = int(MissCause.DELETED)
+_BY_TAG: Final = int(MissCause.INVALIDATED_TAG)
+_BY_PREFIX: Final = int(MissCause.INVALIDATED_PREFIX)
 _BY_FOLLOWER: Final = int(MissCause.INVALIDATED_FOLLOWER)
 _NOT_SEEN: Final = int(MissCause.NOT_SEEN)
 _NOTED: Final = (
@@ -178,14 +180,14 @@ class MissCauses(ShardObserver):
             self.removals.put(key, MissCause.INVALIDATED_REGION, self._clock.now_ms())
         else:
             is_tag = plain_kind(tombstone.kind) is RangeKind.TAG
-            cause = MissCause.INVALIDATED_TAG if is_tag else MissCause.INVALIDATED_PREFIX
-            self._removed_by_caller(key, cause, prefix_of(tombstone.pattern), self._clock.now_ms())
+            cause = _BY_TAG if is_tag else _BY_PREFIX
+            self._removed_by_caller(key, cause, tombstone.pattern, self._clock.now_ms())
 
     def _removed_by_caller(self, key: str, cause: int, pattern: str, now: int) -> None:
         caller: str = CALLER.get()
         if caller is not self._caller or pattern != self._pattern or not self._note:
             self._caller, self._pattern = caller, pattern
-            self._note = self._number_of((pattern[:MAX_PATTERN_LENGTH], caller[:MAX_NAME_LENGTH]))
+            self._note = self._number_of((prefix_of(pattern)[:MAX_PATTERN_LENGTH], caller[:MAX_NAME_LENGTH]))
             self._is_by_follower = self.is_follower(caller)
         cause = _BY_FOLLOWER if self._is_by_follower else cause
         self.removals.put(key, cause, now, 0, self._note)

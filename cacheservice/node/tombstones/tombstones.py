@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -199,7 +199,7 @@ class RangeKind(IntEnum):
     DURABLE_PREFIX = 14
 
 
-OPT_IN_KINDS: frozenset[int] = frozenset(
+OPT_IN_KINDS: Final[frozenset[int]] = frozenset(
     (
         RangeKind.SHARED_TAG,
         RangeKind.SHARED_PREFIX,
@@ -218,13 +218,15 @@ FLUSHED_KINDS = {
     RangeKind.SHARED_PREFIX: RangeKind.FLUSHED_SHARED_PREFIX,
 }
 """The kinds of invalidation that may be gradual, each with the kind of the range tombstone that ends it."""
-_TAG_KINDS = (
-    RangeKind.TAG,
-    RangeKind.SHARED_TAG,
-    RangeKind.VOLATILE_TAG,
-    RangeKind.FLUSHED_TAG,
-    RangeKind.FLUSHED_SHARED_TAG,
-    RangeKind.DURABLE_TAG,
+_TAG_KINDS: Final = frozenset(
+    (
+        RangeKind.TAG,
+        RangeKind.SHARED_TAG,
+        RangeKind.VOLATILE_TAG,
+        RangeKind.FLUSHED_TAG,
+        RangeKind.FLUSHED_SHARED_TAG,
+        RangeKind.DURABLE_TAG,
+    )
 )
 
 

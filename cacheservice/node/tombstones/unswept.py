@@ -5,7 +5,6 @@ So an invalidation holds at once, however large the store is. Without a sweep, t
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
@@ -35,7 +34,7 @@ class Sweep:
         """`counts` gets each removed key with its range tombstone, and says whether it adds to `removed`."""
         self.tombstones = tombstones
         self.counts = counts
-        self.removed: Counter[str] = Counter()
+        self.removed: dict[str, int] = {}
         """By tag or prefix."""
         self.is_published = False
         """Whether the change feed has been told that the entries are gone."""
@@ -60,6 +59,8 @@ class Unswept:
         self._changes = changes
         self._groups: dict[tuple[int, RangeKind], dict[str, _Row]] = {}
         """The highest range tombstone of each pattern, by `group_of`."""
+        self._by_length: list[tuple[int, dict[str, _Row]]] = []
+        """The same without their kinds, which is faster to go through."""
         self._filtered: FilterIndex[_Row] = FilterIndex(namespaces)
         self._hidden: dict[Callable[[str, bytes], bool], Callable[[str], None]] = {}
         for part in parts:
@@ -125,7 +126,7 @@ class Unswept:
 
     def _highest(self, key: str, tags: Sequence[str]) -> _Row | None:
         highest: _Row | None = None
-        for (length, _), rows in self._groups.items():
+        for length, rows in self._by_length:
             if length >= 0:
                 highest = self._higher(highest, rows.get(key[:length]), key)
             else:
@@ -142,6 +143,7 @@ class Unswept:
         return highest if spares(row.tombstone.kind, key, self._namespaces) else row
 
     def _update_store(self) -> None:
+        self._by_length = [(length, rows) for (length, _), rows in self._groups.items()]
         self.is_empty = not (self._groups or self._hidden)
         for part in self._parts:
             part.is_invalid = None if self.is_empty else self._covers
@@ -155,8 +157,9 @@ class Unswept:
     def _removed(self, key: str, packed: bytes) -> None:
         row = self._highest(key, tags_of(packed))
         if row is not None and source_version_of(packed) <= row.version:
-            row.sweep.removed[row.tombstone.pattern] += row.sweep.counts(key, row.tombstone)
-            if row.sweep.is_published:
+            sweep, pattern = row.sweep, row.tombstone.pattern
+            sweep.removed[pattern] = sweep.removed.get(pattern, 0) + sweep.counts(key, row.tombstone)
+            if sweep.is_published:
                 return
         else:
             for on_removed in self._hidden.values():
