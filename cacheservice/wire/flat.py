@@ -124,8 +124,8 @@ class FlatRequest:
         _write_signed(out, 0x39, self.numbers[0])
         _write_signed(out, 0x41, self.numbers[1])
         _write_signed(out, 0x49, self.numbers[2])
-        _write_delimited(out, 0x52, key)
-        _write_delimited(out, 0x5A, self.value)
+        write_delimited(out, 0x52, key)
+        write_delimited(out, 0x5A, self.value)
         return out.getvalue()
 
 
@@ -187,7 +187,7 @@ class FlatPeerRequest:
     def serialize(self) -> bytes:
         """Returns a PeerServiceExchangeRequest with nothing but the header and this request."""
         key, out = self.key.encode(), BytesWriter()
-        _write_delimited(out, 0x62, self.header)
+        write_delimited(out, 0x62, self.header)
         out.append(0xAA)
         out.append(0x01)
         size = _delimited_bytes(key) + _delimited_bytes(self.value)
@@ -197,7 +197,7 @@ class FlatPeerRequest:
         _write_unsigned(out, 0x19, self.term)
         out.append(0x20)
         out.append(self.kind)
-        _write_delimited(out, 0x2A, key)
+        write_delimited(out, 0x2A, key)
         return _end(out, 0x32, self.value)
 
 
@@ -312,9 +312,9 @@ def write_fields(fields: list[tuple[bytes, bytes]]) -> bytes:
         name_bytes = 1 + _delimited_bytes(name) if name else 0
         append_varint(out, name_bytes + (1 + _delimited_bytes(value) if value else 0))
         if name:
-            _write_delimited(out, 0x0A, name)
+            write_delimited(out, 0x0A, name)
         if value:
-            _write_delimited(out, 0x12, value)
+            write_delimited(out, 0x12, value)
     return out.getvalue()
 
 
@@ -396,24 +396,24 @@ def write_get_response(
 ) -> bytes:
     """Returns a GetResponse that has no other fields. The value comes last, so that it is copied once."""
     out = BytesWriter()
-    _write_varint(out, 0x08, outcome)
-    _write_varint(out, 0x18, version)
-    _write_seconds(out, 0x21, ttl_ms)
-    _write_seconds(out, 0x29, age_ms)
-    _write_delimited(out, 0x32, served_by.encode())
-    _write_varint(out, 0x38, hops)
-    _write_varint(out, 0x12, len(value))
+    write_varint(out, 0x08, outcome)
+    write_varint(out, 0x18, version)
+    write_seconds(out, 0x21, ttl_ms)
+    write_seconds(out, 0x29, age_ms)
+    write_delimited(out, 0x32, served_by.encode())
+    write_varint(out, 0x38, hops)
+    write_varint(out, 0x12, len(value))
     return out.getvalue() + value
 
 
 def write_get_or_lease_head(outcome: int, token: bytes, recently_changed: bool, value_bytes: int) -> bytes:
     """Returns a GetOrLeaseResponse up to the bytes of its value."""
     out = BytesWriter()
-    _write_varint(out, 0x08, outcome)
+    write_varint(out, 0x08, outcome)
     if token:
-        _write_delimited(out, 0x1A, token)
-        _write_varint(out, 0x20, int(recently_changed))
-    _write_varint(out, 0x12, value_bytes)
+        write_delimited(out, 0x1A, token)
+        write_varint(out, 0x20, int(recently_changed))
+    write_varint(out, 0x12, value_bytes)
     return out.getvalue()
 
 
@@ -464,49 +464,50 @@ def write_fill(
 ) -> bytes:
     """Returns the SetRequest of a loaded value, without its key and value."""
     out = BytesWriter()
-    _write_seconds(out, 0x19, ttl_ms)
-    _write_seconds(out, 0x21, stale_ms)
+    write_seconds(out, 0x19, ttl_ms)
+    write_seconds(out, 0x21, stale_ms)
     out.append(0x29)
     write_f64_le(out, load_seconds)
     for tag in tags:
-        _write_delimited(out, 0x32, tag.encode())
-    _write_delimited(out, 0x52, token)
-    _write_seconds(out, 0x61, stale_if_error_ms)
+        write_delimited(out, 0x32, tag.encode())
+    write_delimited(out, 0x52, token)
+    write_seconds(out, 0x61, stale_if_error_ms)
     return out.getvalue()
 
 
 def write_set_request(key: str, value: bytes, rest: bytes) -> bytes:
     """Returns a SetRequest whose other fields are `rest`."""
     out = BytesWriter()
-    _write_delimited(out, 0x0A, key.encode())
-    _write_delimited(out, 0x12, value)
+    write_delimited(out, 0x0A, key.encode())
+    write_delimited(out, 0x12, value)
     out.write(rest)
     return out.getvalue()
 
 
 def write_set_response(outcome: int, version: int, replicas: int, reason: int) -> bytes:
     out = BytesWriter()
-    _write_varint(out, 0x08, outcome)
-    _write_varint(out, 0x10, version)
-    _write_varint(out, 0x18, replicas)
-    _write_varint(out, 0x20, reason)
+    write_varint(out, 0x08, outcome)
+    write_varint(out, 0x10, version)
+    write_varint(out, 0x18, replicas)
+    write_varint(out, 0x20, reason)
     return out.getvalue()
 
 
 def write_delete_response(outcome: int, version: int) -> bytes:
     out = BytesWriter()
-    _write_varint(out, 0x08, outcome)
-    _write_varint(out, 0x10, version)
+    write_varint(out, 0x08, outcome)
+    write_varint(out, 0x10, version)
     return out.getvalue()
 
 
-def _write_varint(out: BytesWriter, tag: int, number: int) -> None:
+def write_varint(out: BytesWriter, tag: int, number: int) -> None:
+    """Writes a field unless it is 0. Unlike that of the other writers, its tag may take two bytes."""
     if number:
-        out.append(tag)
+        append_varint(out, tag)
         append_varint(out, number)
 
 
-def _write_seconds(out: BytesWriter, tag: int, milliseconds: int) -> None:
+def write_seconds(out: BytesWriter, tag: int, milliseconds: int) -> None:
     if milliseconds:
         out.append(tag)
         write_f64_le(out, float(milliseconds) / 1_000)
@@ -534,7 +535,7 @@ def _write_signed(out: BytesWriter, tag: int, number: int) -> None:
     write_i64_le(out, number)
 
 
-def _write_delimited(out: BytesWriter, tag: int, content: bytes) -> None:
+def write_delimited(out: BytesWriter, tag: int, content: bytes) -> None:
     out.append(tag)
     append_varint(out, len(content))
     out.write(content)

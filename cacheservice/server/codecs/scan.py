@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from librt.strings import BytesWriter, write_f64_le
+from librt.strings import BytesWriter
 
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.collections.encoding import count_in, is_large, kind_at
@@ -25,8 +25,8 @@ from cacheservice.store.entry import (
     value_start,
     version_of,
 )
-from cacheservice.wire.flat import append_varint
-from cacheservice.wire.format import tag, varint
+from cacheservice.wire.flat import write_delimited, write_seconds, write_varint
+from cacheservice.wire.format import tag
 
 _STEP_BYTES: Final = 128 * 1024
 _ENTRY_BYTES: Final = 768
@@ -42,8 +42,9 @@ _DOUBLE: Final = 1
 _TEXT: Final = 2
 
 
-def _tag_of(name: str, wire_type: int) -> bytes:
-    return varint(driver_pb2.EntryInfo.DESCRIPTOR.fields_by_name[name].number << 3 | wire_type)
+def _tag_of(name: str, wire_type: int) -> int:
+    number: int = driver_pb2.EntryInfo.DESCRIPTOR.fields_by_name[name].number
+    return number << 3 | wire_type
 
 
 _ENTRIES: Final = tag(driver_pb2.ScanResponse.ENTRIES_FIELD_NUMBER)
@@ -80,13 +81,13 @@ def add_entries(response: driver_pb2.ScanResponse, page: EntryPage) -> bool:
 
 def _write_entry(out: BytesWriter, listed: Listed, with_value: bool) -> None:
     stored, start = listed.stored, _begin_entry(out, listed.key)
-    _write_number(out, _VALUE_BYTES, size_of(stored) - value_start(stored))
-    _write_number(out, _HELD_BYTES, value_size(stored) + contents_bytes(stored))
-    _write_number(out, _VERSION, version_of(stored))
-    _write_seconds(out, _AGE, listed.now - created_at(stored))
-    _write_seconds(out, _TTL, ttl_of(stored, listed.now))
+    write_varint(out, _VALUE_BYTES, size_of(stored) - value_start(stored))
+    write_varint(out, _HELD_BYTES, value_size(stored) + contents_bytes(stored))
+    write_varint(out, _VERSION, version_of(stored))
+    write_seconds(out, _AGE, max(0, listed.now - created_at(stored)))
+    write_seconds(out, _TTL, ttl_of(stored, listed.now))
     if with_value:
-        _write_bytes(out, _VALUE, stored[value_start(stored) :])
+        write_delimited(out, _VALUE, stored[value_start(stored) :])
     _end_entry(out, start)
 
 
@@ -128,7 +129,7 @@ def add_keys(response: driver_pb2.ScanResponse, found: Keys) -> bool:
     for key in found.keys[first : first + _KEYS_PER_STEP]:
         start = _begin_entry(out, key)
         if found.kinds and key in found.kinds:
-            _write_bytes(out, _COLLECTION, found.kinds[key].encode())
+            write_delimited(out, _COLLECTION, found.kinds[key].encode())
         _end_entry(out, start)
     response.MergeFromString(out.getvalue())
     return first + _KEYS_PER_STEP < len(found.keys)
@@ -147,7 +148,7 @@ def _begin_entry(out: BytesWriter, key: str) -> int:
     out.write(_ENTRIES)
     out.write(b"\0\0\0")
     start = len(out)
-    _write_bytes(out, _KEY, key.encode())
+    write_delimited(out, _KEY, key.encode())
     return start
 
 
@@ -156,19 +157,3 @@ def _end_entry(out: BytesWriter, start: int) -> None:
     out[start - 3] = size & 0x7F | 0x80
     out[start - 2] = size >> 7 & 0x7F | 0x80
     out[start - 1] = size >> 14
-
-
-def _write_bytes(out: BytesWriter, field: bytes, data: bytes) -> None:
-    _write_number(out, field, len(data))
-    out.write(data)
-
-
-def _write_seconds(out: BytesWriter, field: bytes, ms: int) -> None:
-    if ms > 0:
-        out.write(field)
-        write_f64_le(out, ms / 1_000)
-
-
-def _write_number(out: BytesWriter, field: bytes, number: int) -> None:
-    out.write(field)
-    append_varint(out, number)
