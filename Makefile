@@ -10,7 +10,7 @@ PYTEST = $(BIN)/python -m pytest --quiet --durations 10 --junit-xml="$(CURDIR)/b
 # Tests use a build without the C compiler's optimisations, which take most of the time to compile.
 BUILD := build/$(if $(SOAK),compiled,unoptimised)
 FAST_TESTS := tests/unit tests/simulation tests/faults tests/fuzz benchmarks/tests/test_features.py
-COMPILED_TESTS := $(addprefix tests/unit/,client contracts frontends node persistence resp rpc server store test_clock.py test_ring.py) tests/e2e/cli/test_simulate.py tests/e2e/resp/test_against_valkey.py
+COMPILED_TESTS := $(addprefix tests/unit/,client contracts frontends node persistence resp rpc server store test_clock.py test_ring.py) tests/e2e/cli/test_simulate.py tests/e2e/resp/test_against_valkey.py tests/e2e/importers/test_rdb.py tests/e2e/importers/test_redis_dump.py
 # These never wait for a real clock, so they pass with any share of a core.
 MODEL_TESTS := tests/model tests/simulation tests/unit/membership
 export TRACES_DIR ?= $(CURDIR)/../shared/traces
