@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Generic, Self
 
-from cacheservice.client.batching.batch import new_tuple
 from cacheservice.client.values.arguments import checked_text
 from cacheservice.client.values.codecs import Value
 from cacheservice.client.values.results import EntryInfo
@@ -62,7 +61,7 @@ class _Pages(Generic[Value]):
     def _entry_info(self, entry: driver_pb2.EntryInfo) -> EntryInfo[Value]:
         key, absent, collection, expired = entry.key, entry.absent, entry.collection, entry.expired_seconds
         has_value = self._include_values and entry.HasField("value") and not (absent or collection)
-        fields = (
+        return EntryInfo(
             key,
             entry.value_bytes,
             entry.version,
@@ -78,8 +77,6 @@ class _Pages(Generic[Value]):
             expired,
             entry.element_count,
         )
-        info: EntryInfo[Value] = new_tuple(EntryInfo, fields)
-        return info
 
 
 class Scan(_Pages[Value]):

@@ -112,7 +112,8 @@ class Warmed(NamedTuple):
     """The errors of the first 1,000 keys that failed."""
 
 
-class EntryInfo(NamedTuple, Generic[Value]):
+@dataclass(slots=True, unsafe_hash=True)  # A frozen one takes longer to make than its fields to read.
+class EntryInfo(Generic[Value]):
     """An entry in a scan. Durations are in seconds."""
 
     key: str
