@@ -145,6 +145,10 @@ def has_seen_retries(server: NodeServer) -> bool:
     return any(account.retries for account in server._node.shard.completions._accounts.values())
 
 
+def permits_of(server, key):
+    return list(server._node.shard.loading._leases.origins.of(key).rule.permits.values())
+
+
 def lease_polls_started(server: NodeServer) -> int:
     return server._node.waiting._waits._polls_started
 

@@ -24,6 +24,7 @@ from cacheservice.wire.status import from_status
 from tests.stubs import cache_stub
 from tests.unit.frontends.grpc.exchanges import exchange
 from tests.unit.server.conftest import StartNode
+from tests.unit.server.internals import permits_of
 from tests.unit.server.serving import channel_to
 from tests.unit.wire.flat_model import as_batch, as_batch_response
 
@@ -334,3 +335,14 @@ async def test_a_miss_with_a_lease_is_flat_for_a_client_that_asks(start_node: St
         driver_pb2.SetRequest(key="k", lease_token=loader.flat.value)
     )
     assert stored.outcome == pb.SET_OUTCOME_STORED
+
+
+async def test_a_flat_rpc_takes_a_permit_in_its_clients_name_as_a_batch_does():
+    async with (
+        LocalCluster(1, max_concurrent_loads=4) as cluster,
+        grpc.aio.insecure_channel(cluster.addresses[0]) as channel,
+    ):
+        alone, batched = (rpc(driver_pb2.GetRequest(key=key, lease={})) for key in "ab")
+        await exchange(channel, driver_pb2.ExchangeRequest(flat=alone), as_batch(batched))
+        first, second = permits_of(cluster.servers["n1"], "a")
+        assert first.client == second.client != 0

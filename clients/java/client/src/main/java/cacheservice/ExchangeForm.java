@@ -44,7 +44,7 @@ interface ExchangeForm<R> {
   static <Q, R> ExchangeForm<R> of(MethodDescriptor<Q, R> method, Q request) {
     ExchangeForm<?> form = null;
     if (request instanceof GetRequest get) form = get(get, method == GET_VALUE);
-    else if (request instanceof cacheservice.driver.v1.GetRequest get) form = LeasedForm.of(method, get);
+    else if (request instanceof cacheservice.driver.v1.GetRequest get) form = LeasedForm.of(get);
     else if (request instanceof ReleaseLeaseRequest release) form = release(release);
     else if (request instanceof SetRequest set) form = set(set);
     else if (request instanceof DeleteRequest delete) form = delete(delete);

@@ -4,25 +4,19 @@ import cacheservice.driver.v1.*;
 import cacheservice.v1.Attempt;
 import cacheservice.v1.ReleaseLeaseRequest;
 import com.google.protobuf.InvalidProtocolBufferException;
-import io.grpc.MethodDescriptor;
 import io.grpc.StatusException;
 
 /** The form of a read that asks for a lease. It is not {@code FLAT_KIND_GET_OR_LEASE}, whose leases have to be renewed. */
-record LeasedForm(GetRequest read, ExchangeForm<GetResponse> flat, boolean isBatch) implements ExchangeForm<GetResponse> {
-  /** {@code Get} for an origin with a limit on loads. A node shares its permits among clients only if the read is in a batch. */
-  static final MethodDescriptor<GetRequest, GetResponse> GET_UNDER_LIMIT = DriverServiceGrpc.getGetMethod().toBuilder().build();
-
+record LeasedForm(GetRequest read, ExchangeForm<GetResponse> flat) implements ExchangeForm<GetResponse> {
   /** Returns null for a wait, which would take a place on the stream from the calls that end it. */
-  static LeasedForm of(MethodDescriptor<?, ?> method, GetRequest read) {
+  static LeasedForm of(GetRequest read) {
     if (read.getLease().getWaitMs() > 0) return null;
     var flat = ExchangeForm.rpc(KeyOperation.GET_FIELD_NUMBER, read.getKey(), Attempt.getDefaultInstance(), false, read, GetResponse.parser());
-    return flat == null ? null : new LeasedForm(read, flat, method == GET_UNDER_LIMIT);
+    return flat == null ? null : new LeasedForm(read, flat);
   }
 
   @Override public ExchangeRequest request(long batchId, int timeoutMs, long deadlineMs) {
-    if (!isBatch) return flat.request(batchId, timeoutMs, deadlineMs);
-    var operations = KeyOperations.newBuilder().addOperations(KeyOperation.newBuilder().setGet(read));
-    return ExchangeRequest.newBuilder().setBatchId(batchId).setTimeoutMs(timeoutMs).setOperations(operations).build();
+    return flat.request(batchId, timeoutMs, deadlineMs);
   }
 
   @Override public GetResponse response(ExchangeResponse response) throws StatusException, InvalidProtocolBufferException {

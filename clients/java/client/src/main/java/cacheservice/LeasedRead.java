@@ -61,8 +61,7 @@ final class LeasedRead {
 
   private void send(GetRequest read) {
     long sentAt = elapsed();
-    var method = mayQueue ? LeasedForm.GET_UNDER_LIMIT : DriverServiceGrpc.getGetMethod();
-    nodes.call(method, Kind.WAITING, limit - sentAt, read, callbacks).whenComplete((response, error) -> {
+    nodes.call(DriverServiceGrpc.getGetMethod(), Kind.WAITING, limit - sentAt, read, callbacks).whenComplete((response, error) -> {
       if (error != null) result.completeExceptionally(error);
       else if (isAwaited(response)) await(response, hasWaited ? sentAt + PAUSE - elapsed() : 0);
       else end(response);

@@ -75,12 +75,11 @@ class ExchangeTest {
     }
     long version = ((GetResponse) call(onStream, getGetMethod(), get)).getVersion();
     for (long each : List.of(version + 1, version)) results.add(call(onStream, getDeleteMethod(), DeleteRequest.newBuilder().setKey(key).setIfVersion(each).build()));
-    for (var method : List.of(DriverServiceGrpc.getGetMethod(), LeasedForm.GET_UNDER_LIMIT)) {
-      var miss = (cacheservice.driver.v1.GetResponse) call(onStream, method, leasedRead(key).toBuilder().setLeaseSeconds(600).build());
-      var release = ReleaseLeaseRequest.newBuilder().setKey(key).setLeaseToken(miss.getLeaseToken()).build();
-      results.addAll(List.of(miss, call(onStream, method, leasedRead(key)), call(onStream, method, leasedRead(hash))));
-      for (int i = 0; i < 2; i++) results.add(call(onStream, getReleaseLeaseMethod(), release));
-    }
+    var method = DriverServiceGrpc.getGetMethod();
+    var miss = (cacheservice.driver.v1.GetResponse) call(onStream, method, leasedRead(key).toBuilder().setLeaseSeconds(600).build());
+    var release = ReleaseLeaseRequest.newBuilder().setKey(key).setLeaseToken(miss.getLeaseToken()).build();
+    results.addAll(List.of(miss, call(onStream, method, leasedRead(key)), call(onStream, method, leasedRead(hash))));
+    for (int i = 0; i < 2; i++) results.add(call(onStream, getReleaseLeaseMethod(), release));
     call(onStream, getSetMethod(), write(key, "").build());
     results.add(call(onStream, ExchangeForm.GET_VALUE, get.toBuilder().setKey(hash).build()));
     for (int i = 0; i < 2; i++) results.add(call(onStream, getDeleteMethod(), DeleteRequest.newBuilder().setKey(key).build()));
@@ -147,15 +146,14 @@ class ExchangeTest {
   }
 
   @Test void aLeaseThatComesAfterItsCallHasEndedIsReleased() throws Exception {
-    for (var method : List.of(DriverServiceGrpc.getGetMethod(), LeasedForm.GET_UNDER_LIMIT)) {
-      var call = onceOpen(method, leasedRead, SECOND);
-      synchronized (exchange) { // It holds the response back.
-        assertTrue(ClientCalls.futureUnaryCall(call, leasedRead).cancel(true));
-      }
-      call(true, getGetMethod(), read);
-      try (var client = Fixtures.client()) {
-        assertTrue(client.claim(key, EntryOptions.of(ValueCodec.text())).mustLoad());
-      }
+    var method = DriverServiceGrpc.getGetMethod();
+    var call = onceOpen(method, leasedRead, SECOND);
+    synchronized (exchange) { // It holds the response back.
+      assertTrue(ClientCalls.futureUnaryCall(call, leasedRead).cancel(true));
+    }
+    call(true, getGetMethod(), read);
+    try (var client = Fixtures.client()) {
+      assertTrue(client.claim(key, EntryOptions.of(ValueCodec.text())).mustLoad());
     }
   }
 
@@ -169,7 +167,7 @@ class ExchangeTest {
   @Test void aHugeKeyStaysOffTheStreamWhichItWouldEnd() {
     var huge = "k".repeat(ExchangeForm.MAX_FLAT_BYTES);
     assertNull(ExchangeForm.of(ExchangeForm.GET_VALUE, GetRequest.newBuilder().setKey(huge).build()));
-    assertNull(ExchangeForm.of(LeasedForm.GET_UNDER_LIMIT, leasedRead(huge)));
+    assertNull(ExchangeForm.of(DriverServiceGrpc.getGetMethod(), leasedRead(huge)));
     assertNull(ExchangeForm.of(getDeleteMethod(), DeleteRequest.newBuilder().setKey(huge).build()));
     assertNull(ExchangeForm.of(getBatchGetMethod(), BatchGetRequest.newBuilder().addKeys(key).addKeys(huge).build()));
     assertNull(ExchangeForm.of(getBatchDeleteMethod(), BatchDeleteRequest.newBuilder().addKeys(key).addKeys(huge).build()));
