@@ -9,7 +9,9 @@ import sys
 import time
 from pathlib import Path
 from time import monotonic_ns, thread_time_ns, time_ns
-from typing import Final, Protocol
+from typing import Final
+
+from mypy_extensions import mypyc_attr
 
 LOGICAL_BITS = 16
 """Number of bits below the milliseconds in a version.
@@ -35,26 +37,27 @@ _ORIGIN_NS: Final = time_ns() - monotonic_ns()
 """Offset from the monotonic clock to the wall clock. Read once, so that all clocks of a process agree."""
 
 
-class Clock(Protocol):
-    """A source of time."""
+@mypyc_attr(allow_interpreted_subclasses=True)
+class Clock:
+    """A source of time. It is no `Protocol`, whose methods compiled code would have to look up by name."""
 
     def now_ms(self) -> int:
         """Returns monotonic time in milliseconds. Use it for durations and expiry."""
-        ...
+        raise NotImplementedError
 
     def wall_ms(self) -> int:
         """Returns the milliseconds since 1970 according to this machine.
 
         It may jump; use it for versions, and for times that outlive the process.
         """
-        ...
+        raise NotImplementedError
 
     def cpu_ns(self) -> int:
         """Returns the nanoseconds for which this thread has run. Use it for the cost of work."""
-        ...
+        raise NotImplementedError
 
 
-class SystemClock:
+class SystemClock(Clock):
     """The operating system's monotonic and wall clocks.
 
     `now_ms` is aligned with the wall clock at startup. So the timestamps in a snapshot need no conversion in
@@ -84,7 +87,7 @@ def uptime() -> tuple[str, int]:
     return boot_id, uptime_ns // 1_000_000
 
 
-class ManualClock:
+class ManualClock(Clock):
     """A clock for tests and simulations, which moves only through `advance` and `jump_wall`."""
 
     def __init__(self, now_ms: int = 1_000_000, wall_ms: int = 1_700_000_000_000) -> None:

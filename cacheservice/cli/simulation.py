@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+from cacheservice.clock import Clock
 from cacheservice.errors import EntryTooLarge, Overloaded
 from cacheservice.keys import namespace_of
 from cacheservice.node.misses.causes import MissCauses
@@ -20,7 +21,7 @@ MS_PER_REQUEST = 1
 MAINTENANCE_MS = 1_000
 
 
-class Simulation:
+class Simulation(Clock):
     """A get that misses stores the entry. Values of unknown size have `value_size` bytes.
 
     It is its own clock: that of the log, or else one that gains MS_PER_REQUEST with each request.

@@ -16,7 +16,7 @@ def added(key: str, value: bytes | None, initial: int, delta: int) -> int:
     Raises NotACounter or CounterOverflow.
     """
     total = (initial if value is None else _number(key, value)) + delta
-    if not _is_int64(total):
+    if not is_int64(total):
         raise CounterOverflow(
             f"{format_key(key)}: {format_integer(total).decode()} is beyond the range of int64"
         )
@@ -29,10 +29,10 @@ def format_integer(number: int) -> bytes:
 
 
 def _number(key: str, value: bytes) -> int:
-    if _is_decimal(value) and _is_int64(number := int(value)):
+    if _is_decimal(value) and is_int64(number := int(value)):
         return number
     raise NotACounter(f"the value of {format_key(key)} is not a 64-bit decimal integer")
 
 
-def _is_int64(number: int) -> bool:
+def is_int64(number: int) -> bool:
     return -1 <= number >> 63 <= 0

@@ -46,6 +46,7 @@ _OWN_FORMAT: Final = "The payload is not in Redis's format."
 _CAPPED: Final = "A time to live is cut to the namespace's maximum, or to ten years."
 _DRIFTS: Final = "May be off by milliseconds: nodes keep the remaining time, not the date."
 _NO_CONDITIONS: Final[set[bytes]] = set()
+_USUAL_MS: Final = 1 << 60
 EXPIRY_UNITS: Final = {b"expire": b"ex", b"pexpire": b"px", b"expireat": b"exat", b"pexpireat": b"pxat"}
 
 
@@ -210,7 +211,8 @@ def time_to_live(db: Database, name: bytes, unit: bytes, time: int, minimum: int
     """Converts the time of command `name`, in `unit` ex, px, exat or pxat, to milliseconds from now."""
     time_ms = time * 1_000 if unit.startswith(b"e") else time
     ttl_ms = time_ms - db.wall_ms if unit.endswith(b"at") else time_ms
-    if time_ms < minimum or db.wall_ms + ttl_ms > MAX_INTEGER:
+    is_usual = 0 < time_ms < _USUAL_MS  # Compiled code compares with the bounds of an int64 through objects.
+    if not is_usual and (time_ms < minimum or db.wall_ms + ttl_ms > MAX_INTEGER):
         raise Error(f"ERR invalid expire time in '{name.lower().decode()}' command")
     return ttl_ms
 

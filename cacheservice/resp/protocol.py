@@ -14,6 +14,7 @@ from io import BytesIO
 from typing import Final, TypeAlias
 
 from librt.strings import BytesWriter
+from mypy_extensions import i64
 
 from cacheservice.limits import MAX_BATCH, MAX_COMBINED
 
@@ -116,6 +117,7 @@ OK: Final = Status("OK")
 NULL_ARRAY: Final = NullArray()
 _SHORT_BYTES: Final = 1024
 _BULK_HEADERS: Final = [b"$%d\r\n" % size for size in range(_SHORT_BYTES)]
+_SMALL_INTEGERS: Final = [b":%d\r\n" % number for number in range(1024)]
 _PART_BYTES: Final = 16 * 1024
 """Size up to which the short items of an aggregate are written to one buffer."""
 
@@ -137,7 +139,7 @@ def encode(reply: Reply, version: int) -> bytes:
     if isinstance(reply, bool) and version == 3:
         return b"#t\r\n" if reply else b"#f\r\n"
     if isinstance(reply, int):
-        return b":%d\r\n" % reply
+        return _SMALL_INTEGERS[reply] if 0 <= reply < len(_SMALL_INTEGERS) else b":%d\r\n" % reply
     if isinstance(reply, list):
         return _aggregate(b"*", len(reply), reply, version)
     if isinstance(reply, Error):
@@ -412,10 +414,11 @@ class Parser:
     def _length(self, marker_bytes: int, limit: int, problem: str) -> int:
         """Consumes a line with a number up to `limit`. Returns -1, and waits, if the line is incomplete."""
         data = self._data
-        first = at = self._at + marker_bytes
-        number = 0
+        first: i64 = self._at + marker_bytes
+        at: i64 = first
+        number: i64 = 0
         while at + 1 < len(data):
-            byte = data[at]
+            byte: i64 = data[at]
             if byte == ord("\r") and data[at + 1] == ord("\n") and at > first:
                 if number > limit:
                     if number <= _MAX_LENGTH_IN_REDIS:

@@ -6,7 +6,7 @@ import re
 from decimal import Context, Decimal
 from typing import Final
 
-from cacheservice.node.counters import format_integer
+from cacheservice.node.counters import format_integer, is_int64
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import NOT_ATOMIC, ONE_TAG, persist, time_to_live
 from cacheservice.resp.protocol import OK, Error, Reply
@@ -262,7 +262,7 @@ def incr(db: Database, args: list[bytes]) -> Reply:
 
 def integer_sum(first: int, second: int) -> int:
     total = first + second
-    if not -MAX_INTEGER - 1 <= total <= MAX_INTEGER:
+    if not is_int64(total):
         raise Error("ERR increment or decrement would overflow")
     return total
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-from itertools import count
 from time import perf_counter, thread_time
 from typing import Final
 
@@ -43,7 +42,14 @@ PIPELINE_REPLY_BYTES: Final = 16 * 1024
 
 _NO_KEYS: Final[dict[str, None]] = {}
 _NOT_WATCHED: Final[dict[str, int]] = {}
-_REQUEST_IDS: Final = count(1 + secrets.randbits(61))
+
+
+class _RequestIds:
+    def __init__(self) -> None:
+        self.last = secrets.randbits(61)
+
+
+_REQUEST_IDS: Final = _RequestIds()
 
 
 class CrossSlot(Error):
@@ -211,7 +217,8 @@ def build_on_key(key: str, args: list[bytes], version: int, database: int) -> Tr
 
 
 def next_request_id() -> int:
-    return next(_REQUEST_IDS)
+    _REQUEST_IDS.last += 1
+    return _REQUEST_IDS.last
 
 
 def _undeclared_keys(

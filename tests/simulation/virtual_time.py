@@ -10,7 +10,7 @@ from contextvars import Context, ContextVar
 from functools import cached_property
 from typing import Any, TypeVar
 
-from cacheservice.clock import SIMULATED_STEP_NS
+from cacheservice.clock import SIMULATED_STEP_NS, Clock
 
 T = TypeVar("T")
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 WALL_START_MS = 1_700_000_000_000
 
 
-class LoopClock:
+class LoopClock(Clock):
     """The loop's time; the wall clock may be off by `skew_ms`, and the monotonic one by `uptime_ms`."""
 
     def __init__(self, skew_ms: int = 0, uptime_ms: int = 0) -> None:

@@ -270,16 +270,23 @@ def encode_splices(splices: Splices) -> bytes:
 
 
 def _splice_parts(splices: Splices) -> list[bytes]:
+    """Returns the encoding in parts, of which each long run of rows is one, and no copy."""
     parts: list[bytes] = []
+    out = BytesWriter()
     for number in range(2):
         for start, stop, rows in splices[0] if number == ROWS else splices[1]:
-            head = BytesWriter()
-            head.append(number)
-            write_uint32(head, start)
-            write_uint32(head, stop)
-            write_uint32(head, len(rows))
-            parts.append(head.getvalue())
-            parts.append(rows)
+            out.append(number)
+            write_uint32(out, start)
+            write_uint32(out, stop)
+            write_uint32(out, len(rows))
+            if len(out) + len(rows) < _SHORT_RUN_BYTES:
+                out.write(rows)
+            else:
+                parts.append(out.getvalue())
+                parts.append(rows)
+                out.truncate(0)
+    if len(out):
+        parts.append(out.getvalue())
     return parts
 
 

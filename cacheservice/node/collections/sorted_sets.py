@@ -330,18 +330,26 @@ class PackedSortedSet(SortedSetView):
 class LargeSortedSet(SortedSetView):
     """A large sorted set. A member lookup is O(log n), and so is the removal of each member of a range."""
 
-    __slots__ = ("_large", "_max_bytes")
+    __slots__ = ("_found", "_large", "_max_bytes", "_sought")
 
     def __init__(self, large: Large, max_bytes: int) -> None:
         """Reads are limited to `max_bytes`. Raises WrongKind."""
         check_kind(large.kind, SORTED_SET)
         super().__init__(large.rows.count)
+        self._sought: bytes | None = None
+        self._found: tuple[int, bytes | None] = (0, None)
         self._large = large
         self._max_bytes = max_bytes
 
     def scores_of(self, members: Collection[bytes]) -> list[float | None]:
-        found = [find(self._large.rows, member)[1] for member in members]
+        found = [self._row_of(member)[1] for member in members]
         return [None if score is None else decode_score(score) for score in found]
+
+    def _row_of(self, member: bytes) -> tuple[int, bytes | None]:
+        """Returns the result of `find`, and keeps the last: an increment reads a score, then writes it."""
+        if member is not self._sought:
+            self._sought, self._found = member, find(self._large.rows, member)
+        return self._found
 
     def score_at(self, rank: int) -> float:
         return self._read(range(rank, rank + 1))[1][0]
@@ -372,7 +380,7 @@ class LargeSortedSet(SortedSetView):
         order: dict[bytes, bytes | None] = {}
         moved = 0
         for member in sorted(scores):
-            row, old = find(large.rows, member)
+            row, old = self._row_of(member)
             if _is_written(rule, None if old is None else decode_score(old), scores[member]):
                 new = encode_score(scores[member])
                 rows.append((row, row if old is None else row + 1, encode_row(member, new)))

@@ -48,7 +48,7 @@ def check_memory(shard: Shard, key: str, memory: int) -> None:
     room, application = shard.part(key).max_bytes - ENTRY_BYTES, ""
     # room.py checks namespaces that never evict. A move is refused too: the quota
     # would evict the whole collection for it.
-    if shard.part(key).evicts:
+    if shard.quota_ledgers and shard.part(key).evicts:
         room, application = shard.quota_usage.room_for(key, room)
     if memory > room:
         shard.observer.refused(key)

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from cacheservice.clock import ManualClock
+from cacheservice.clock import Clock, ManualClock
 from cacheservice.limits import SHORT_LEASE_MS
 from cacheservice.node.loading.leases import Leases
 from cacheservice.node.memory.budgets import Budgets
@@ -167,7 +167,7 @@ def test_a_fill_whose_condition_fails_ends_the_lease(at: Fixture) -> None:
 def test_a_lost_loaders_lease_is_given_on_though_the_clock_moves_on_meanwhile() -> None:
     clock = ManualClock()
 
-    class Ticking:
+    class Ticking(Clock):
         wall_ms, cpu_ns = clock.wall_ms, clock.cpu_ns
 
         def now_ms(self) -> int:
