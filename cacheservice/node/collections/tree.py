@@ -17,21 +17,12 @@ from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final, TypeAlias
 
-from librt.strings import read_u16_be
 from mypy_extensions import i64, mypyc_attr
 
-
-class Shape:
-    """Tests change these. As variables of the module, each use would be a lookup in a dict."""
-
-    def __init__(self) -> None:
-        self.leaf_bytes = 1_536
-        """Maximum size of a leaf with more than one row."""
-        self.fanout = 16
-        """A change touches every child of each node on its way, and most are not in the processor's cache."""
-
-
-SHAPE: Final = Shape()
+LEAF_BYTES = 1_536
+"""Maximum size of a leaf with more than one row."""
+FANOUT = 16
+"""A change touches every child of each node on its way, and most of them are not in the processor's cache."""
 NODE_BYTES: Final = 200
 """Approximate memory of a node without its rows: the object, its `bytes`, first key and parent's slot."""
 
@@ -100,8 +91,8 @@ def _skip(rows: bytes, at: int, count: int) -> int:
     """Returns the offset `count` rows after the offset `at`."""
     end: i64 = at
     for _row in range(i64(count)):  # Compiled, a variable that is named `_` would be an object.
-        sizes = i64(read_u16_be(rows, end))
-        end = end + 2 + (sizes >> 8) + (sizes & 0xFF) if sizes >> 8 != _LONG else i64(_bounds(rows, end)[2])
+        size: i64 = rows[end]
+        end = end + 2 + size + i64(rows[end + 1]) if size != _LONG else i64(_bounds(rows, end)[2])
     return end
 
 
@@ -125,7 +116,7 @@ def in_leaves(runs: Iterable[bytes]) -> list[bytes]:
     """Joins neighbouring runs of rows as far as they fit into a leaf. The others are not copied."""
     joined: list[bytes] = []
     waiting: list[bytes] = []
-    size, limit = 0, SHAPE.leaf_bytes
+    size, limit = 0, LEAF_BYTES
     for run in runs:
         if size and size + len(run) > limit:
             joined.append(b"".join(waiting))
@@ -344,13 +335,13 @@ def _spliced(node: Subtree, splices: list[Splice], offset: int) -> list[Subtree]
         if index == len(splices):
             break
         offset, at, next_start = end, at + len(nodes), splices[index][0]
-    if is_sparse or not 0 < len(children) <= SHAPE.fanout:
+    if is_sparse or not 0 < len(children) <= FANOUT:
         return _branches(_merged(children) if is_sparse else children)
     return [Subtree(b"", children, children[0].first, count, size, memory)]
 
 
 def _spliced_leaf(leaf: Subtree, splices: list[Splice], offset: int) -> list[Subtree]:
-    data, count, limit = leaf.data, leaf.count, SHAPE.leaf_bytes
+    data, count, limit = leaf.data, leaf.count, LEAF_BYTES
     runs: list[bytes] = []
     at = row = added = 0
     for start, stop, rows in splices:
@@ -371,7 +362,7 @@ def _spliced_leaf(leaf: Subtree, splices: list[Splice], offset: int) -> list[Sub
 
 def _leaves(rows: bytes, count: int) -> list[Subtree]:
     """Divides rows into leaves of about equal size. A large row gets a leaf of its own."""
-    limit = SHAPE.leaf_bytes
+    limit = LEAF_BYTES
     if len(rows) <= limit or count == 1:
         return [_leaf(rows, count)] if count else []
     wanted = len(rows) // (len(rows) // limit + 1)
@@ -396,7 +387,7 @@ def _leaf(rows: bytes, count: int) -> Subtree:
 
 def _branches(children: list[Subtree]) -> list[Subtree]:
     """Divides nodes among parents, about equally."""
-    total, fanout = len(children), SHAPE.fanout
+    total, fanout = len(children), FANOUT
     if total <= fanout:
         return [_branch(children)] if children else []
     parents = (total + fanout - 1) // fanout
@@ -414,7 +405,7 @@ def _branch(children: list[Subtree]) -> Subtree:
 
 
 def _is_sparse(node: Subtree) -> bool:
-    return 3 * len(node.children) <= SHAPE.fanout if node.children else 3 * node.size <= SHAPE.leaf_bytes
+    return 3 * len(node.children) <= FANOUT if node.children else 3 * node.size <= LEAF_BYTES
 
 
 def _merged(nodes: list[Subtree]) -> list[Subtree]:
@@ -424,9 +415,9 @@ def _merged(nodes: list[Subtree]) -> list[Subtree]:
         left = merged[-1]
         if not (_is_sparse(left) or _is_sparse(node)):
             merged.append(node)
-        elif not node.children and left.size + node.size <= SHAPE.leaf_bytes:
+        elif not node.children and left.size + node.size <= LEAF_BYTES:
             merged[-1] = _leaf(left.data + node.data, left.count + node.count)
-        elif node.children and len(left.children) + len(node.children) <= SHAPE.fanout:
+        elif node.children and len(left.children) + len(node.children) <= FANOUT:
             merged[-1] = _branch(_merged(left.children + node.children))
         else:
             merged.append(node)
@@ -460,7 +451,7 @@ def unshared_memory(old: Subtree, new: Subtree) -> Iterator[int]:
         for node in list(theirs) if 0 < level <= new_height else []:
             their_children.update(node.children)
             visited += 1
-            if visited % (NODES_PER_STEP // SHAPE.fanout) == 0:
+            if visited % (NODES_PER_STEP // FANOUT) == 0:
                 yield memory
                 memory = 0
         ours = our_children if level <= old_height else ours

@@ -57,9 +57,9 @@ def height_of(node: Subtree) -> int:
     """Checks the bounds of a subtree, and that all of its leaves are equally deep."""
     if not node.children:
         assert node.count == tree.count_rows(node.data)
-        assert node.size <= tree.SHAPE.leaf_bytes or node.count == 1
+        assert node.size <= tree.LEAF_BYTES or node.count == 1
         return 0
-    assert len(node.children) <= tree.SHAPE.fanout
+    assert len(node.children) <= tree.FANOUT
     assert all(child.count for child in node.children)
     assert node.size == sum(child.size for child in node.children)
     assert node.memory == tree.NODE_BYTES + sum(child.memory for child in node.children)
@@ -86,7 +86,7 @@ def test_a_tree_splices_like_a_list(data: st.DataObject) -> None:
 
 
 def test_finds_each_key_and_gap_in_leaves_of_many_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tree.SHAPE, "leaf_bytes", 500)
+    monkeypatch.setattr(tree, "LEAF_BYTES", 500)
     for count in (0, 8, 9, 16, 17, 100):
         values = [bytes(300 if row == 8 else 1) for row in range(count)]
         root = spliced(

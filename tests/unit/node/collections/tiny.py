@@ -7,8 +7,8 @@ from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
 SIZES = {
-    "cacheservice.node.collections.tree.SHAPE.leaf_bytes": 48,
-    "cacheservice.node.collections.tree.SHAPE.fanout": 4,
+    "cacheservice.node.collections.tree.LEAF_BYTES": 48,
+    "cacheservice.node.collections.tree.FANOUT": 4,
     "cacheservice.node.collections.forms.MAX_PACKED_BYTES": 64,
     "cacheservice.node.rebalancing.large_copies.PART_BYTES": 200,
     "cacheservice.persistence.assembly.PART_BYTES": 200,
