@@ -11,10 +11,10 @@ import pytest
 
 from cacheservice.resp import database, scripting
 from cacheservice.resp.lua import interpreter
-from cacheservice.resp.protocol import Error
+from cacheservice.resp.protocol import Error, encode
 from cacheservice.resp.table import COMMANDS
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster, redis_cluster
-from tests.unit.server.internals import is_interpreter_running, redis_listener_of
+from tests.unit.server.internals import is_interpreter_running, redis_connections, redis_listener_of
 
 pytest.importorskip("lupa")
 
@@ -194,6 +194,18 @@ async def test_pipelined_scripts_keep_the_order_of_their_hash_tags_and_messages(
         assert await redis.pipeline(*commands) == expected
         messages = [each[-1].encode() for each in commands if each[0] == "EVALSHA"]
         assert [(await subscriber.receive())[2] for _ in messages] == messages
+
+
+async def test_a_read_overtakes_the_scripts_of_other_connections(cluster):
+    clients = [await cluster.connect() for _ in range(3)]
+    script = ["EVAL", "return redis.call('incr', KEYS[1])", "1", "k"]
+    for client in clients:
+        await client(script)
+    *writers, reader = redis_connections(cluster.servers["n1"])
+    for writer in writers:
+        writer.data_received(encode(script, 2))
+    reader.data_received(b"GET k\r\n")
+    assert [await client.receive() for client in clients] == [4, 5, b"3"]
 
 
 async def test_a_script_behind_a_postponed_one_publishes_although_its_client_has_left(cluster, monkeypatch):
