@@ -15,8 +15,8 @@ count. The limit then stays as it is while the node returns the holes to the sys
 3. If holes remain, it copies all segments, which closes the gaps in their tables, and evacuates again. The
    limit may fall during that copy.
 
-Large messages leave free pages too, which start the first step in the same way. `configure_allocator` says
-which of them take pages of the heap.
+Large messages leave free pages too (see `configure_allocator`). No entry must go for these, so the node
+returns them before it lowers the limit.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ class Defragmenter:
         """The memory of the open connections, and the total by which it has ever fallen."""
         self._least_overhead, self._freed_before, self._written_before = self._overhead(), 0, 0
         """The lowest overhead since the last run, and `_freed` and `_written` at its end."""
+        self._least_unexplained = self._least_overhead
+        """The lowest difference of overhead and turnover since the pages of messages were last returned."""
         self._spare_until = 0
         """The value of `_written` at which `spare_bytes` has faded."""
         self._turns = count()
@@ -71,13 +73,16 @@ class Defragmenter:
         self._closed += max(0, self._open - size)
         self._open = size
 
-    def new_overhead(self) -> int:
-        """Returns by how much the overhead has grown since the last run, by holes or by freed messages."""
-        return max(0, self._overhead() - self._least_overhead)
+    def return_pages_of_messages(self, tolerated: int) -> None:
+        """Returns free pages if the overhead has lately outgrown the turnover by more than `tolerated`."""
+        if self._overhead() - self.turnover() > self._least_unexplained + tolerated:
+            return_free_memory()
+            self._least_unexplained = self._overhead() - self.turnover()
+        self._least_unexplained = min(self._least_unexplained, self._overhead() - self.turnover())
 
     def holes(self) -> int:
         """Estimates the memory that was freed since the last run, and neither reused nor returned."""
-        return max(0, min(self.new_overhead(), self._freed() - self._freed_before))
+        return max(0, min(self._overhead() - self._least_overhead, self._freed() - self._freed_before))
 
     def spare_bytes(self) -> int:
         """Returns how much free memory the process should keep, because writes would take it again at once.

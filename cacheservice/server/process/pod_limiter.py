@@ -189,18 +189,23 @@ class PodLimiter:
             self._process_limit = self._pod.process_limit()
             defragmenter.set_connection_bytes(self._connections.measure())
         self._set_bounds()
+        if self._costs_entries():
+            defragmenter.return_pages_of_messages(max(self._least_step, MIN_ZONE_BYTES // 2))
         size, pressure = self._size(), self._pressure()
         self._reviewed_size, self._reviewed_turnover = size, defragmenter.turnover()
         holes, spare = defragmenter.holes(), defragmenter.spare_bytes()
-        costs_entries = pressure > 0 or LOAN_GAIN * (self._target - size) <= self._max_loan
         # New entries may yet fill the holes that expiry or an invalidation has left.
         tolerated = defragmenter.stripe_bytes + (0 if pressure > 0 else spare + max(0, self._room()))
-        if costs_entries and defragmenter.new_overhead() >= tolerated and not defragmenter.is_running:
+        if self._costs_entries() and holes >= tolerated and not defragmenter.is_running:
             defragmenter.start()
         if defragmenter.is_running:
             self._is_unsettled = True
         else:
             self._set_limit(size + max(0, spare - holes), pressure)
+
+    def _costs_entries(self) -> bool:
+        """Whether the process is so large that the limit depends on its size."""
+        return self._pressure() > 0 or LOAN_GAIN * (self._target - self._size()) <= self._max_loan
 
     def _set_limit(self, size: int, pressure: float) -> None:
         account = self._account

@@ -328,13 +328,13 @@ def test_messages_cost_no_entries(full: Process) -> None:
     assert full.held == pytest.approx(before, rel=0.001)
 
 
-def test_the_pages_that_messages_leave_in_the_heap_are_returned_before_more_entries_go(full: Process) -> None:
+def test_the_pages_that_messages_leave_in_the_heap_cost_no_entries(full: Process) -> None:
     before = full.held
     for _ in range(3):
         full.free_pages = 20 * MiB
         full.rest()
         assert full.free_pages == 0
-    assert full.held > before - STRIPE
+    assert full.held == pytest.approx(before, rel=0.001)
 
 
 @pytest.mark.parametrize("gain", [STRIPE, 0])
