@@ -312,6 +312,15 @@ def _table_to_resp(fields: dict[Any, Any], version: int, depth: int) -> bytes:
     if type(fields.get(b"double")) in (int, float):
         digits = _shortest(fields[b"double"])
         return b",%b\r\n" % digits if version == 3 else _bulk(digits)
+    if isinstance(number := fields.get(b"big_number"), bytes):
+        digits = number.replace(b"\r", b" ").replace(b"\n", b" ")
+        return b"(%b\r\n" % digits if version == 3 else _bulk(digits)
+    if lua_type(fields.get(b"verbatim_string")) == "table":
+        parts = dict(fields[b"verbatim_string"].items())
+        if isinstance(kind := parts.get(b"format"), bytes) and isinstance(
+            text := parts.get(b"string"), bytes
+        ):
+            return b"=" + _bulk(b"%-3b:%b" % (kind[:3], text))[1:] if version == 3 else _bulk(text)
     nested = partial(_to_resp, version=version, depth=depth + 1)
     if lua_type(fields.get(b"map")) == "table":
         pairs = list(fields[b"map"].items())

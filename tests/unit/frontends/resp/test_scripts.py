@@ -29,6 +29,10 @@ RESULTS: dict[str, Any] = {
     "return {pcall(redis.call, 'nothing')}": [None, b"ERR Unknown command called from script"],
     "return redis.error_reply('MY error')": "MY error",
     "return {map={a={set={b=true}}}}": [b"a", [b"b"]],
+    "return {{big_number='12345678901234567890'}, {verbatim_string={format='txt', string='a'}}}": [
+        b"12345678901234567890",
+        b"a",
+    ],
     "#!lua\nreturn #redis.call('time')": 2,
     "return redis.sha1hex('')": b"da39a3ee5e6b4b0d3255bfef95601890afd80709",
     "return {struct.unpack('dLc0', struct.pack('dLc0', 7, 2, 'ab'))}": [7, b"ab", 19],
