@@ -34,11 +34,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster() -> AsyncIterator[LocalCluster]:
-    """The namespaces users and orders share one permit."""
+    """The namespaces users and orders share one permit. The queue of polled serves only one scenario."""
     limited = {"origin": "shop", "max_concurrent_loads": 1, "slow_failure_seconds": 3_600}
-    async with LocalCluster(
-        1, lease_seconds=3_600, namespaces={"users": limited, "orders": limited}
-    ) as cluster:
+    namespaces = {"users": limited, "orders": limited, "polled": limited | {"origin": "polled"}}
+    async with LocalCluster(1, lease_seconds=3_600, namespaces=namespaces) as cluster:
         yield cluster
 
 
@@ -138,10 +137,10 @@ async def test_a_caller_that_is_queued_asks_once_a_second(
             waits.put_nowait(wait_ms)
         return wait(self, read, wait_ms, *others)
 
-    key = new_key("users")
+    key = new_key("polled")
     monkeypatch.setattr(LeaseWaits, "wait", note)
     async with adapter.opened(*raw.nodes.targets, f"127.0.0.1:{free_port()}", timeout_ms=3_000) as client:
-        holder = await begin(client, "orders", 1)
+        holder = await begin(client, "polled", 1)
         call = client("get_or_load", key=key)
         wait_ms = await asyncio.wait_for(waits.get(), WAIT_SECONDS)
         await end(client, holder, value=1)
