@@ -101,7 +101,7 @@ export class Batch {
       const sets = calls.map((call) => call.request as Request & { kind: "set" });
       const [ttlMs, staleMs] = [column(sets.map((set) => set.ttlMs)), column(sets.map((set) => set.staleMs))];
       request.set = { keys, values: sets.map((set) => set.value), ttlMs, staleMs };
-    } else if (calls.every(isNewPlainDelete)) {
+    } else if (kind === "delete" && calls.every((call) => !call.firstBatch)) {
       request.delete = { keys };
     } else {
       request.operations = { operations: calls.map((call) => this.#operation(call, timeoutMs)) };
@@ -147,6 +147,7 @@ export class Batch {
   #operation({ key, request, firstBatch, firstRow, maybeExecuted }: Call, timeoutMs: number): driver.KeyOperation {
     let operation: driver.KeyOperation = {};
     if (request.kind === "operation") operation = request.operation;
+    else if (request.kind === "delete") operation.delete = driver.DeleteRequest.create({ key });
     else if (request.kind === "set") {
       const { value, ttlMs, staleMs } = request;
       operation.set = driver.SetRequest.create({ key, value, ttlSeconds: ttlMs / 1000, staleSeconds: staleMs / 1000 });
@@ -167,7 +168,9 @@ export class Batch {
     let results: unknown[] | undefined;
     // Retries of plain writes are sent as operations.
     if (kind === "set") results = set?.versions ?? operations?.results.map((result) => result.set?.version);
-    else if (kind === "operation") results = operations?.results ?? deletions?.outcomes.map(deleteResult);
+    else if (kind === "delete")
+      results = deletions?.outcomes ?? operations?.results.map((result) => result.delete?.outcome);
+    else if (kind === "operation") results = operations?.results;
     else if (kind === "get") results = get && this.#values(get);
     else if (kind === "lease" && get) {
       const reads = (results = get.values.map((value, row) => leasedRead(get.outcomes[row], value)));
@@ -191,16 +194,6 @@ export class Batch {
     if (!this.#rows) return found;
     return this.#rows.every((row) => row < found.length) ? this.#rows.map((row) => found[row]) : undefined;
   }
-}
-
-function isNewPlainDelete({ request, firstBatch }: Call): boolean {
-  const deletion = request.kind === "operation" && !firstBatch ? request.operation.delete : undefined;
-  return deletion !== undefined && deletion.ifVersion === undefined && !deletion.cause;
-}
-
-/** The client does not use the version. */
-function deleteResult(outcome: pb.DeleteOutcome): driver.KeyResult {
-  return { delete: { outcome, version: 0n } };
 }
 
 /** A column of equal elements needs only one of them, and a column of zeros none. */

@@ -54,6 +54,7 @@ export type Invoke<T> = (
 export type Request =
   | { kind: "get" | "lease"; inLoader?: boolean; needsPermit?: boolean }
   | { kind: "set"; value: Buffer; ttlMs: number; staleMs: number }
+  | { kind: "delete" }
   | { kind: "operation"; operation: driver.KeyOperation }
   /** Invalidations with the same `name` remove the same entries. */
   | { kind: "unary"; invoke: Invoke<unknown>; name?: string };

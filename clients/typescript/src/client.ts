@@ -268,8 +268,8 @@ export class Cache<T = unknown> {
     return this.#call("delete_many", FIELDS.call, options, surplus, async (scope) => {
       const names = this.core.names();
       const stored = check.keys(keys).map((key) => names.key(key));
-      const results = await allEnded(stored.map((key) => this.#delete(key, undefined, scope)));
-      return results.filter(isDeleted).length;
+      const outcomes = await this.core.router.writeAll<pb.DeleteOutcome>(stored, { kind: "delete" }, scope);
+      return outcomes.filter(isDeleted).length;
     });
   }
 
@@ -418,9 +418,10 @@ export class Cache<T = unknown> {
     throw error;
   }
 
-  #delete(key: string, ifVersion: bigint | undefined, scope: Scope): Promise<driver.KeyResult> {
+  #delete(key: string, ifVersion: bigint | undefined, scope: Scope): Promise<pb.DeleteOutcome> {
+    if (!ifVersion) return this.core.router.submit(key, { kind: "delete" }, Effect.Idempotent, scope);
     const request = driver.DeleteRequest.create({ key, ifVersion });
-    return this.core.router.operation(key, { delete: request }, ifVersion ? Effect.Once : Effect.Idempotent, scope);
+    return this.#execute("delete", request, Effect.Once, scope).then(({ outcome }) => outcome);
   }
 
   async #execute<K extends keyof driver.KeyOperation & keyof driver.KeyResult>(
@@ -593,6 +594,6 @@ function allEnded<T>(writes: Promise<T>[]): Promise<T[]> {
   return Promise.all(writes).catch(() => Promise.allSettled(writes).then(() => Promise.all(writes)));
 }
 
-function isDeleted(result: driver.KeyResult): boolean {
-  return result.delete!.outcome === pb.DeleteOutcome.DELETED;
+function isDeleted(outcome: pb.DeleteOutcome): boolean {
+  return outcome === pb.DeleteOutcome.DELETED;
 }

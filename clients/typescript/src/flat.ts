@@ -16,6 +16,7 @@ export function flatten({ key, request, bytes }: Call): driver.FlatRequest | und
   let fields: driver.FlatRequest | undefined;
   if (request.kind === "get") fields = { kind: driver.FlatKind.GET };
   else if (request.kind === "lease") fields = { kind: driver.FlatKind.GET_OR_LEASE, first: 1n };
+  else if (request.kind === "delete") fields = { kind: driver.FlatKind.DELETE };
   else if (request.kind === "operation") fields = fieldsOf(request.operation);
   else if (request.kind === "set")
     fields = {
@@ -38,11 +39,7 @@ function fieldsOf(operation: driver.KeyOperation): driver.FlatRequest | undefine
     if (!ifAbsent || !Object.values(others).every(isUnset)) return rpc(SET_FIELD, driver.SetRequest, set);
     return { kind: driver.FlatKind.SET_IF_ABSENT, value, ttlMs: ms(ttlSeconds), first: ms(staleSeconds) };
   }
-  if (deletion) {
-    return deletion.ifVersion === undefined && !deletion.cause
-      ? { kind: driver.FlatKind.DELETE }
-      : rpc(DELETE_FIELD, driver.DeleteRequest, deletion);
-  }
+  if (deletion) return rpc(DELETE_FIELD, driver.DeleteRequest, deletion);
   if (touch) return { kind: driver.FlatKind.TOUCH, ttlMs: ms(touch.ttlSeconds) };
   if (increment) {
     const { delta, initial, ifPresent, ttlSeconds } = increment;
@@ -84,6 +81,7 @@ export function unflatten(
   if (kind === driver.FlatKind.GET) return hasValue(outcome) ? value : undefined;
   if (kind === driver.FlatKind.GET_OR_LEASE) return flatLeasedRead(response);
   if (kind === driver.FlatKind.SET) return version;
+  if (kind === driver.FlatKind.DELETE) return outcome;
   if (!kind || request.kind !== "operation") throw new RangeError("the request was not flat");
   return kind === driver.FlatKind.KEY_RPC ? rpcResult(request.operation, value) : keyResult(kind, response);
 }
@@ -112,8 +110,6 @@ function keyResult(kind: driver.FlatKind, response: driver.FlatResponse): driver
   switch (kind) {
     case driver.FlatKind.SET_IF_ABSENT:
       return { set: driver.SetResponse.create({ outcome, version, replicas: Number(first) }) };
-    case driver.FlatKind.DELETE:
-      return { delete: pb.DeleteResponse.create({ outcome, version }) };
     case driver.FlatKind.TOUCH:
       return { touch: pb.TouchResponse.create({ outcome, version }) };
     case driver.FlatKind.INCREMENT:

@@ -54,35 +54,34 @@ export class Router implements Listener {
 
   /** Executes a request. `T` is the type that `Batch.results` has for its kind. */
   submit<T>(key: string, request: Request, effect: Effect, scope: Scope): Promise<T> {
-    const { signal, trace, isRenewal, extraMs = 0 } = scope;
-    return new Promise<unknown>((resolve, reject) => {
-      const operation = request.kind === "operation" ? request.operation : undefined;
-      if (effect !== Effect.None && !operation?.set?.leaseToken.length) this.onWrite?.(key, effect);
-      signal?.throwIfAborted();
-      const isClosed = operation?.release ? !this.cluster.size : this.#onDrained;
-      if (isClosed) throw new errors.UnavailableError("the client is closed");
-      if (this.#outage && !this.cluster.isDown) {
-        throw new errors.UnavailableError(`no node responds: ${this.#outage.message}`, { cause: this.#outage });
+    return new Promise<unknown>((resolve, reject) =>
+      this.#start(key, request, effect, scope, resolve, reject),
+    ) as Promise<T>;
+  }
+
+  /**
+   * Executes one write for each key, without a promise for each, and returns the results in any order.
+   * It rejects only when all have ended, so that none overtakes the caller's next write.
+   */
+  writeAll<T>(keys: string[], request: Request, scope: Scope): Promise<T[]> {
+    return new Promise((resolve, reject) => {
+      const [results, failures]: [T[], unknown[]] = [[], []];
+      const end = () => {
+        if (results.length + failures.length < keys.length) return;
+        if (failures.length) reject(failures[0]);
+        else resolve(results);
+      };
+      const onResult = (result: unknown) => (results.push(result as T), end());
+      const onError = (error: unknown) => (failures.push(error), end());
+      for (const key of keys) {
+        try {
+          this.#start(key, request, Effect.Idempotent, scope, onResult, onError);
+        } catch (error) {
+          onError(error);
+        }
       }
-      const { timeoutMs, maxPendingBytes } = this.settings;
-      const now = performance.now();
-      const call = new Call(key, request, effect, now + timeoutMs + extraMs, trace, resolve, reject, isRenewal);
-      if (this.#pendingBytes + call.bytes > maxPendingBytes) {
-        const message = `the calls in progress exceed maxPendingBytes, ${maxPendingBytes}`;
-        throw new errors.ResourceExhaustedError(message, { reason: "OVERLOADED" });
-      }
-      call.isDryRun = effect === Effect.Invalidation && this.cluster.mayProtect(key);
-      if (call.writesKey) {
-        this.nearCache.written(key);
-        if (this.cluster.isExact(key)) call.exactNamespace = namespaceOf(key);
-      }
-      this.#pendingBytes += call.bytes;
-      if (signal) call.unsubscribe = onAbort(signal, () => this.#cancel(call, signal.reason));
-      this.#checking ??= setInterval(this.#scheduleCheck, CHECK_MS);
-      // An invalidation is sent at once. If a signal's listener makes it, the signal's other listeners must run first.
-      if (effect === Effect.Invalidation) queueMicrotask(() => this.#route(call, performance.now()));
-      else this.#route(call, now);
-    }) as Promise<T>;
+      if (!keys.length) end();
+    });
   }
 
   operation(key: string, operation: driver.KeyOperation, effect: Effect, scope: Scope = {}): Promise<driver.KeyResult> {
@@ -121,9 +120,9 @@ export class Router implements Listener {
 
   onResult(call: Call, result: unknown): void {
     if (call instanceof Repeat) return call.resolve(result);
-    if (call.isSettled) this.#scheduleCheck(); // Later writes may be waiting for it.
     // The record of a successful retry stops the earlier attempts. Invalidations leave no record.
     if (call.effect !== Effect.Invalidation) call.lostUntil = 0;
+    if (call.isSettled) return this.#scheduleCheck(); // Later writes may be waiting for it.
     this.#settle(call);
     call.resolve(result);
   }
@@ -167,6 +166,44 @@ export class Router implements Listener {
 
   onClose(connection: Connection): void {
     void this.nearCache.release(connection);
+  }
+
+  /** Throws if the call is refused. Otherwise one of the two functions is called, once. */
+  #start(
+    key: string,
+    request: Request,
+    effect: Effect,
+    scope: Scope,
+    resolve: Call["resolve"],
+    reject: Call["reject"],
+  ): void {
+    const { signal, trace, isRenewal, extraMs = 0 } = scope;
+    const operation = request.kind === "operation" ? request.operation : undefined;
+    if (effect !== Effect.None && !operation?.set?.leaseToken.length) this.onWrite?.(key, effect);
+    signal?.throwIfAborted();
+    const isClosed = operation?.release ? !this.cluster.size : this.#onDrained;
+    if (isClosed) throw new errors.UnavailableError("the client is closed");
+    if (this.#outage && !this.cluster.isDown) {
+      throw new errors.UnavailableError(`no node responds: ${this.#outage.message}`, { cause: this.#outage });
+    }
+    const { timeoutMs, maxPendingBytes } = this.settings;
+    const now = performance.now();
+    const call = new Call(key, request, effect, now + timeoutMs + extraMs, trace, resolve, reject, isRenewal);
+    if (this.#pendingBytes + call.bytes > maxPendingBytes) {
+      const message = `the calls in progress exceed maxPendingBytes, ${maxPendingBytes}`;
+      throw new errors.ResourceExhaustedError(message, { reason: "OVERLOADED" });
+    }
+    call.isDryRun = effect === Effect.Invalidation && this.cluster.mayProtect(key);
+    if (call.writesKey) {
+      this.nearCache.written(key);
+      if (this.cluster.isExact(key)) call.exactNamespace = namespaceOf(key);
+    }
+    this.#pendingBytes += call.bytes;
+    if (signal) call.unsubscribe = onAbort(signal, () => this.#cancel(call, signal.reason));
+    this.#checking ??= setInterval(this.#scheduleCheck, CHECK_MS);
+    // An invalidation is sent at once. If a signal's listener makes it, the signal's other listeners must run first.
+    if (effect === Effect.Invalidation) queueMicrotask(() => this.#route(call, performance.now()));
+    else this.#route(call, now);
   }
 
   #route(call: Call, now: number): void {
@@ -237,12 +274,12 @@ export class Router implements Listener {
   }
 
   #reject(call: Call, error: unknown): void {
+    if (call.isSettled) return;
     this.#settle(call);
     call.reject(error);
   }
 
   #settle(call: Call): void {
-    if (call.isSettled) return;
     call.isSettled = true;
     call.unsubscribe?.();
     if (call.writesKey) this.nearCache.written(call.key);

@@ -298,6 +298,16 @@ test("calls in progress are bounded in bytes", async () => {
   await write();
 });
 
+test("deleteMany counts what it has deleted, and fails only when the deletions that it has begun have ended", async () => {
+  const [cache, keys] = [connect(), Array.from({ length: 20 }, (_, n) => `${key}:${n}`)];
+  await cache.setMany(keys.map((each) => [each, 1]));
+  expect(await cache.deleteMany([])).toBe(0);
+  await expect(cache.deleteMany(keys, { signal: AbortSignal.abort("gone") })).rejects.toBe("gone");
+  await expect(connect({ maxPendingBytes: 2500 }).deleteMany(keys)).rejects.toMatchObject({ reason: "OVERLOADED" });
+  expect([...(await cache.getMany(keys)).keys()]).toEqual(keys.slice(5));
+  expect(await cache.deleteMany(keys)).toBe(15);
+});
+
 test("callers share a load, but not the loaded object", async () => {
   const cache = connect();
   const loader = vi.fn(async () => ({ name: "Ada" }));

@@ -68,8 +68,10 @@ function lone(operation: driver.KeyOperation): Call[] {
   return [new Call("k", { kind: "operation", operation }, Effect.Once, 1000, undefined, vi.fn(), vi.fn())];
 }
 
+const deletion = () => new Call("k", { kind: "delete" }, Effect.Idempotent, 1000, undefined, vi.fn(), vi.fn());
+
 test("a flat request has every field, and its retry is a batch with the same request id", () => {
-  const calls = lone({ delete: driver.DeleteRequest.create({ key: "k" }) });
+  const calls = [deletion()];
   const flat = new Batch(calls, 0).flatRequest(1n, 1)!;
   expect(driver.FlatRequest.encode(flat).finish()).toHaveLength(75);
   const retry = new Batch(calls, 1);
@@ -145,7 +147,7 @@ test("the retry of each write has its request id", () => {
 
 test("a flat response fills each field of a result that the client uses", () => {
   const flat = { outcome: 1, version: 1n, first: 1n, second: 1n, third: 1n };
-  const empty = (["set", "delete", "touch", "increment", "rateLimit"] as const).flatMap((name) => {
+  const empty = (["set", "touch", "increment", "rateLimit"] as const).flatMap((name) => {
     const batch = new Batch(lone({ [name]: REQUESTS[name] }), 0);
     batch.flatRequest(1n, 1);
     const [result] = batch.results(driver.ExchangeResponse.create({ flat })) as driver.KeyResult[];
@@ -167,12 +169,16 @@ test("a flat miss has its lease, which the client can release if its caller has 
   expect(batch.leases(driver.ExchangeResponse.create({ flat: { ...flat, outcome: pb.GetOutcome.HIT } }))).toEqual([]);
 });
 
-test("plain deletions travel as a column, and those with a condition or a cause do not", () => {
-  const sent = (fields: Partial<driver.DeleteRequest>) => {
-    const calls = [{}, fields].flatMap((each) => lone({ delete: driver.DeleteRequest.create({ key: "k", ...each }) }));
-    return new Batch(calls, 0).request(1n, 1).delete?.keys;
-  };
-  expect(sent({})).toEqual(["k", "k"]);
-  expect(sent({ ifVersion: 2n })).toBeUndefined();
-  expect(sent({ cause: driver.DeleteCause.TOO_LARGE })).toBeUndefined();
+test("plain deletions travel as a column, and their retries as operations, with the same results", () => {
+  const [calls, outcomes] = [
+    [deletion(), deletion()],
+    [pb.DeleteOutcome.DELETED, pb.DeleteOutcome.NOT_FOUND],
+  ];
+  const first = new Batch(calls, 0);
+  expect(first.request(1n, 1).delete?.keys).toEqual(["k", "k"]);
+  expect(first.results(driver.ExchangeResponse.create({ delete: { outcomes } }))).toEqual(outcomes);
+  const retry = new Batch(calls, 1);
+  expect(retry.request(2n, 1).operations?.operations.map((each) => each.delete?.key)).toEqual(["k", "k"]);
+  const results = outcomes.map((outcome) => ({ delete: { outcome } }));
+  expect(retry.results(driver.ExchangeResponse.create({ operations: { results } }))).toEqual(outcomes);
 });
