@@ -1,6 +1,7 @@
 """Hatch's build hook for compiled wheels: compiles the files that pyproject.toml names with mypyc.
 
 MYPYC_OPT_LEVEL=0 turns the C compiler's optimisations off, which take more than half of the time.
+The build is not profile-guided. That would make a node 6 to 13 % faster, but no two builds alike.
 """
 
 from __future__ import annotations
