@@ -39,6 +39,7 @@ from librt.strings import (
 )
 
 from cacheservice.driver.v1 import driver_pb2
+from cacheservice.limits import MAX_TAGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
 
@@ -426,11 +427,15 @@ class SetFields:
         self.ttl_seconds = 0.0
         self.stale_seconds = 0.0
         self.load_seconds = 0.0
+        self.tags: tuple[str, ...] = ()
         self.lease_token = b""
 
 
 def read_set_request(message: bytes) -> SetFields | None:
-    """Reads a SetRequest that has no other fields, and these in ascending order. Otherwise returns None."""
+    """Reads a SetRequest that has no other fields, and these in ascending order. Otherwise returns None.
+
+    Raises UnicodeDecodeError.
+    """
     fields, size = SetFields(), len(message)
     end = previous = 0
     while end < size:
@@ -440,10 +445,7 @@ def read_set_request(message: bytes) -> SetFields | None:
             return None
         previous = tag
         if tag == 0x0A:
-            try:
-                fields.key = message[start:end].decode()
-            except UnicodeDecodeError:
-                return None
+            fields.key = message[start:end].decode()
         elif tag == 0x12:
             fields.value = message[start:end]
         elif tag == 0x19:
@@ -452,6 +454,9 @@ def read_set_request(message: bytes) -> SetFields | None:
             fields.stale_seconds = read_f64_le(message, start)
         elif tag == 0x29:
             fields.load_seconds = read_f64_le(message, start)
+        elif tag == 0x32 and len(fields.tags) < MAX_TAGS:
+            fields.tags += (message[start:end].decode(),)
+            previous -= 1  # The field is repeated.
         elif tag == 0x52:
             fields.lease_token = message[start:end]
         else:

@@ -67,7 +67,7 @@ class CacheServicer(KeyServicer):
         decode.message_size(request, self._max_message_bytes)
         context.reserve_response(0)  # So that the response is not refused once the writes are executed.
         results = await self._execute_batch(
-            "requests", request.requests, lambda item: decode.set_(item, self._bounds), context
+            "requests", request.requests, partial(decode.set_in_batch, self._bounds), context
         )
         self._release_invalid(request.requests, results, context)
         return await self._encode_batch(results)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -11,6 +13,7 @@ from cacheservice.client.loading.backend import Fill, ValueBackend
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import InvalidArgument
+from cacheservice.limits import MAX_TAGS
 from cacheservice.node.operations import NotStored, Set, SetResult
 from cacheservice.server.codecs import decode, encode
 
@@ -23,6 +26,7 @@ USUAL = st.fixed_dictionaries(
         "ttl_seconds": SECONDS,
         "stale_seconds": SECONDS,
         "load_seconds": SECONDS,
+        "tags": st.lists(st.text(), max_size=3) | st.sampled_from([["t"] * MAX_TAGS, ["t"] * (MAX_TAGS + 1)]),
         "lease_token": st.binary(max_size=70),
     },
 )
@@ -46,6 +50,18 @@ def by_protobuf(message: bytes) -> Set | None:
 def test_a_usual_write_is_decoded_unless_it_is_invalid(usual: Any) -> None:
     message = pb.SetRequest(**usual).SerializeToString()
     assert fields_of(decode.usual_set(message)) == fields_of(by_protobuf(message))
+
+
+@given(USUAL, st.sampled_from([{}, {"if_absent": True}, {"min_replicas": 200}]))
+def test_a_row_of_a_batch_is_decoded_or_refused_like_a_lone_write(usual, rare):
+    request = pb.SetRequest(**usual, **rare)
+    try:
+        expected = decode.set_(request, BOUNDS)
+    except InvalidArgument as error:
+        with pytest.raises(InvalidArgument, match=re.escape(error.message)):
+            decode.set_in_batch(BOUNDS, request)
+    else:
+        assert fields_of(decode.set_in_batch(BOUNDS, request)) == fields_of(expected)
 
 
 @given(USUAL, st.binary(max_size=10), st.integers(0, 40))
@@ -80,8 +96,8 @@ def test_a_loaded_value_is_written_as_protobuf_reads_it(key, data, token, times,
 
 
 def test_no_other_field_is_overlooked() -> None:
-    rare: dict[str, Any] = {"tags": ["t"], "attempt": {}, "upload": {}}
-    usual = {"key", "value", "ttl_seconds", "stale_seconds", "load_seconds", "lease_token"}
+    rare: dict[str, Any] = {"attempt": {}, "upload": {}}
+    usual = {"key", "value", "ttl_seconds", "stale_seconds", "load_seconds", "tags", "lease_token"}
     for name in set(pb.SetRequest.DESCRIPTOR.fields_by_name) - usual:
         request = pb.SetRequest(key="k", **{name: rare.get(name, 1)})
         assert decode.usual_set(request.SerializeToString()) is None, name
