@@ -139,8 +139,10 @@ export class Connection {
       batch.isExpired = this.#isSilent = true;
       this.#fail(batch.calls, new DeadlineExceededError(`${this.address} did not respond in time`), true);
     }
-    if (this.#isFull) this.#returnQueue();
-    else this.#resume();
+    if (!this.#isFull) return this.#resume();
+    // To route a long queue again at each check would take quadratic time.
+    const hasEnded = (call: Call) => call.isSettled || now >= call.deadline;
+    if (!this.isHealthy(now) || this.#queue.some(hasEnded) || this.#deferred.some(hasEnded)) this.#returnQueue();
   }
 
   /** Closes the channel. No caller may be waiting for it. */
