@@ -263,7 +263,7 @@ export class Cache<T = unknown> {
     });
   }
 
-  /** Deletes the entries, and returns how many there were. Not atomic. */
+  /** Deletes the entries, not atomically. Returns how many there were, which may be too low after a retry. */
   deleteMany(keys: Iterable<string>, options: CallOptions = {}, ...surplus: []): Promise<number> {
     return this.#call("delete_many", FIELDS.call, options, surplus, async (scope) => {
       const names = this.core.names();
