@@ -236,21 +236,22 @@ class MemoryLimiter:
         self._peak = self._unused = 0.0
         """The highest level since it rose above MAX_GROWTH, and the fraction that entries left free then."""
         self._has_stopped = False
-        self._written = self._least = 0.0
-        """What had been written at the last call of `check`, and the lowest level since the last trim."""
+        self._least = 0.0
+        """The lowest level since the last trim."""
         self._compaction: Iterator[None] | None = None
 
     def check(self, resident: Callable[[], int]) -> bool:
-        """Measures the process, and reacts. Returns whether anything was written since the last call.
+        """Measures the process, and reacts. Returns whether to call it again soon.
 
         `resident` returns the memory of the process in bytes, without its messages in flight.
         """
         account = self._account
         written = (account.charged + sum(part.stats.written for part in account.parts)) / account.max_bytes
-        is_busy, self._written = written != self._written, written
         may_act = written - self._checked >= CHECK_PAUSE
+        before = self._level
         self._measure(resident)
         is_large = self._level > COMPACT_ABOVE
+        is_growing = is_large and self._level > before
         is_trim_due = is_large and may_act and written - self._trimmed >= TRIM_PAUSE
         # Large messages leave free pages behind, also if they write nothing.
         if is_trim_due or (is_large and self._level - self._least >= TRIM_PAUSE):
@@ -260,7 +261,7 @@ class MemoryLimiter:
             self._least = self._level
         self._least = min(self._least, self._level)
         if not may_act:
-            return is_busy
+            return is_growing
         self._checked = written
         if is_trim_due:
             self._trimmed = written

@@ -150,6 +150,13 @@ def test_free_pages_are_returned_whenever_the_process_has_grown_although_little_
         assert sum(free_pages) <= (MAX_GROWTH - WITHHOLD_ABOVE + 0.01) * MAX_BYTES
 
 
+@pytest.mark.parametrize("size", [0, int(TARGET)])
+def test_small_writes_to_a_process_that_does_not_grow_ask_for_no_early_check(filled, size):
+    assert filled.keeper.check(lambda: size)
+    filled.write(1)
+    assert not filled.keeper.check(lambda: size)
+
+
 def test_no_entry_goes_for_holes_that_the_system_can_have_back(filled: Filled) -> None:
     filled.write()
     found = iter([int(TARGET + MAX_BYTES / 2), int(TARGET)])
