@@ -1,17 +1,19 @@
-"""Only a node's own lateness counts against it, and not the haste of callers."""
+"""Only a node's own lateness counts against it, and not the haste of callers or the amount of their work."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 import pytest
 
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.cluster.transport import PeerUnreachable
-from cacheservice.node.operations import Get, Set
+from cacheservice.node.operations import Delete, Get, Set
+from cacheservice.node.tasks import resolve
 from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.scenarios import key_of, simulate
 from tests.simulation.workload import serve_columns
@@ -91,6 +93,38 @@ def test_answered_reads_do_not_excuse_late_writes(monkeypatch: pytest.MonkeyPatc
 
         monkeypatch.setattr(host, "replicate", hold_up)
         assert await accused_during(host, request) == {"n3"}
+
+    simulate(3, story)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("per_second", "accused"),
+    [(11_000, set()), (2_000, {"n3"}), (1, {"n3"})],
+    ids=["healthy", "starved", "silent"],
+)
+def test_a_queue_of_writes_counts_only_against_a_replica_that_works_it_off_slowly(
+    per_second: int, accused: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(world: World) -> None:
+        host, turn = world.nodes["n1"], asyncio.Lock()
+        replicate = host.replicate
+        keys = (key for key in map(str, range(100_000)) if host.ring.owners(key, 2) == ("n1", "n3"))
+
+        async def in_turn(node_id: str, changes: list[Any], **options: Any) -> list[int]:
+            async with turn:
+                await asyncio.sleep(len(changes) / per_second)
+            return await replicate(node_id, changes, **options)
+
+        async def delete(batch: list[str]) -> None:
+            while True:
+                await resolve(host.node.coordinator.execute([Delete(key) for key in batch], 30_000))
+
+        monkeypatch.setattr(host, "replicate", in_turn)
+        callers = [host.spawn(delete(list(islice(keys, 500)))) for _ in range(14)]
+        await asyncio.sleep(3.5)
+        assert host.node.agreement.lateness.accused == accused
+        assert not any(caller.done() for caller in callers)
 
     simulate(3, story)
 

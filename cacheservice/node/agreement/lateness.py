@@ -3,10 +3,11 @@
 The cause does not matter: a network that loses large packets, a starved process or a slow disk.
 `without_unfit` in succession.py excludes the nodes that are accused here.
 
-A request is late after LATE_PERCENT of the replication timeout (peers.py), plus a second for each MiB in
-flight. Only a node's own lateness counts: a failed request is ignored if its caller's deadline left the node
-less than `failure_wait_ms`, unless the port is closed. For an invalidation's first round, two thirds of that
-suffice. A node is excluded only if the others are a majority, and have all keys.
+A request is late after LATE_PERCENT of the replication timeout (peers.py), plus a second for each MiB and for
+each 10,000 changes that were in flight when it was sent: a bulk of writes queues at whichever replica is a
+little slower. Only a node's own lateness counts: a failed request is ignored if its caller's deadline left
+the node less than `failure_wait_ms`, unless the port is closed. For an invalidation's first round, two thirds
+of that suffice. A node is excluded only if the others are a majority, and have all keys.
 
 So `replication_timeout_seconds` must be raised if one zone is more than 150 ms from the others. An excluded
 node forwards its requests, and is tried again after 10 s, then after 20 s, and so on up to 320 s.

@@ -44,6 +44,8 @@ TIMEOUTS_PER_REQUEST: Final = 4
 """Number of replication timeouts after which a request counts as lost, even if its node responds to pings."""
 MIN_CHECK_MS: Final = 10
 """Minimum time between two searches for late writes."""
+CHANGES_PER_MS: Final = 10
+"""Rate at which a healthy replica works off a queue of small changes, even on half a core."""
 MIN_AWAITED_BYTES: Final = 16 << 10
 """Size from which an entry that a replica lacks is sent by one write, while the key's other writes wait."""
 
@@ -78,8 +80,8 @@ class _Write:
         self.charge = 0
         """The bytes that it holds of the `Window`."""
         self.began = began
-        self.sent_at = began
-        """When the latest requests were sent."""
+        self.due_at = began
+        """When the responses to the latest requests become late, given the work that was ahead of them."""
         self.is_listed = False
         """Whether the write began while this side listed its writes; see forked_writes.py."""
         self.late_at = late_at
@@ -141,6 +143,9 @@ class Replicator:
         )
         self._lacking: dict[Any, Any] = self.copies.lacking
         self._bytes_in_flight = 0
+        self._changes_in_flight = 0
+        self._answered_at: dict[str, int] = {}
+        """By replica, the time of its last response in this term."""
         self._shard = shard
         self.max_response_bytes = max_response_bytes
         self._clock = clock
@@ -188,6 +193,7 @@ class Replicator:
             write.size = max(write.size, charge)  # Results travel too, in completion records.
             self.window.charge(charge)
         self._bytes_in_flight += write.size
+        self._changes_in_flight += len(changes)
         if write.waits is not None:
             write.waits.begin(REPLICAS)
         self._start(write)
@@ -207,6 +213,7 @@ class Replicator:
             self.hints.add(key)
         self.in_flight.term_began(self._ownership.term)
         self._resent.clear()
+        self._answered_at.clear()
         for write in list(self._writes):
             write.may_overtake = False
             self._restart(write, is_unbroken)
@@ -345,7 +352,7 @@ class Replicator:
         return groups
 
     def _send_round(self, write: _Write, by_node: dict[str, list[int]]) -> None:
-        write.requests, write.sent_at = {}, self._clock.now_ms()
+        write.requests, write.due_at = {}, self._clock.now_ms() + self._late_ms()
         for node_id, rows in by_node.items():
             self._send(write, node_id, rows, _message(write, rows))
         if not by_node:
@@ -454,7 +461,8 @@ class Replicator:
             self._agreement.end_term(term, node_id)
             return
         self.in_flight.release(delivery)
-        self._agreement.lateness.answered(node_id, self._clock.now_ms() - write.sent_at > self._late_ms())
+        now = self._answered_at[node_id] = self._clock.now_ms()
+        self._agreement.lateness.answered(node_id, now > write.due_at)
         if write.requests.get(node_id) is not response:
             return
         del write.requests[node_id]
@@ -521,10 +529,16 @@ class Replicator:
         return again
 
     def _late_ms(self) -> int:
-        """Returns the time after which a response counts as late."""
+        """Returns the time after which the response to a request that is sent now counts as late."""
         # A handoff keeps its receivers busy, and would never end if they were excluded for that.
         percent = LATE_PERCENT if self._ownership.is_stable else 100
-        return timeout_for_size_ms(self._timeout_ms * percent // 100, self._bytes_in_flight)
+        queued_ms = self._changes_in_flight // CHANGES_PER_MS
+        return timeout_for_size_ms(self._timeout_ms * percent // 100 + queued_ms, self._bytes_in_flight)
+
+    def _is_queued(self, write: _Write, node_id: str, now: int) -> bool:
+        """Whether a write only waits for its turn at a replica that keeps answering earlier ones."""
+        answered_at = self._answered_at.get(node_id, write.began)
+        return now <= write.due_at and now - answered_at < write.late_at - write.began
 
     def _states(self, keys: list[str]) -> list[Change]:
         """Returns the keys' states for one message.
@@ -593,6 +607,7 @@ class Replicator:
         del self._writes[write]
         self._end_delivery(write)
         self._bytes_in_flight -= write.size
+        self._changes_in_flight -= len(write.original)
         if write.charge:
             self.window.release(write.charge)
         write.requests = {}
@@ -623,7 +638,8 @@ class Replicator:
         for write in list(self._writes):
             if write.late_at <= now:
                 for node_id in write.requests:
-                    self._agreement.suspect(node_id)
+                    if not self._is_queued(write, node_id, now):
+                        self._agreement.suspect(node_id)
             if write.deadline <= now:
                 late = ", ".join(write.requests) or "a replica"
                 error = NotReady(f"{late} did not confirm the operation in time")
