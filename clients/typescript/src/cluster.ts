@@ -169,8 +169,8 @@ export class Cluster {
     return this.connections.every((each) => each.error);
   }
 
-  expire(now: number): void {
-    for (const connection of [...this.connections, ...this.#departed]) connection.expire(now);
+  expire(now: number, hasAborts: boolean): void {
+    for (const connection of [...this.connections, ...this.#departed]) connection.expire(now, hasAborts);
     this.#closeDeparted();
   }
 

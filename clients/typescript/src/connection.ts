@@ -58,6 +58,8 @@ export class Connection {
   #queue: Call[] = [];
   /** Writes of exact keys that wait until fewer of them are in flight. */
   readonly #deferred: Call[] = [];
+  /** No queued or deferred call has an earlier deadline. */
+  #firstDeadline = Infinity;
   readonly #inFlight = new Map<number, Batch>();
   #bytesInFlight = 0;
   #lastBatchId = 0;
@@ -129,20 +131,24 @@ export class Connection {
   send(call: Call): void {
     if (call.request.kind === "unary") return this.#sendUnary(call, call.request.invoke);
     this.#queue.push(call);
+    this.#firstDeadline = Math.min(this.#firstDeadline, call.deadline);
     this.#flushing ??= setImmediate(this.#flush);
   }
 
-  /** Fails the attempts that have expired, and returns the calls that cannot be sent. */
-  expire(now: number): void {
+  /**
+   * Fails the attempts that have expired, and returns the calls that cannot be sent.
+   * `hasAborts` is whether any call was aborted since the last time.
+   */
+  expire(now: number, hasAborts: boolean): void {
     for (const batch of this.#inFlight.values()) {
       if (batch.isExpired || now < batch.expiresAt) continue;
       batch.isExpired = this.#isSilent = true;
       this.#fail(batch.calls, new DeadlineExceededError(`${this.address} did not respond in time`), true);
     }
     if (!this.#isFull) return this.#resume();
-    // To route a long queue again at each check would take quadratic time.
-    const hasEnded = (call: Call) => call.isSettled || now >= call.deadline;
-    if (!this.isHealthy(now) || this.#queue.some(hasEnded) || this.#deferred.some(hasEnded)) this.#returnQueue();
+    // To search or route a long queue at each check would take quadratic time.
+    const isAborted = hasAborts && [this.#queue, this.#deferred].some((calls) => calls.some((call) => call.isSettled));
+    if (isAborted || now >= this.#firstDeadline || !this.isHealthy(now)) this.#returnQueue();
   }
 
   /** Closes the channel. No caller may be waiting for it. */
@@ -199,6 +205,7 @@ export class Connection {
   }
 
   #returnQueue(): void {
+    this.#firstDeadline = Infinity;
     for (const call of [...this.#deferred.splice(0), ...this.#queue.splice(0)]) this.listener.onReturned(call);
   }
 

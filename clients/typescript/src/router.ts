@@ -40,6 +40,8 @@ export class Router implements Listener {
   #outage?: errors.CacheError;
   /** A cancelled call that is watched until its deadline, or impatient callers would never notice an outage. */
   #cancelledCall?: Call;
+  /** Whether a call was aborted since the last check. */
+  #hasAborts = false;
   #pendingBytes = 0;
   #checking?: NodeJS.Timeout;
   #nextCheck?: NodeJS.Immediate;
@@ -234,7 +236,8 @@ export class Router implements Listener {
 
   readonly #check = (due: number): void => {
     this.#nextCheck = undefined;
-    this.cluster.expire(due);
+    this.cluster.expire(due, this.#hasAborts);
+    this.#hasAborts = false;
     this.#repeats.start(due);
     this.#abandoned.expire(due);
     this.#routeWaiting(performance.now());
@@ -249,6 +252,7 @@ export class Router implements Listener {
 
   #cancel(call: Call, reason: unknown): void {
     this.#cancelledCall ??= call;
+    this.#hasAborts = true;
     this.#reject(call, reason);
   }
 

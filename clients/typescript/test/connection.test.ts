@@ -27,7 +27,7 @@ async function fullConnection(timeoutMs: number) {
   await nextTurn();
   expect(stream.write).toHaveBeenCalledOnce();
   const isReturnedAfter = (ms: number) => {
-    connection.expire(began + ms);
+    connection.expire(began + ms, queued.isSettled);
     return listener.onReturned.mock.calls.some(([call]) => call === queued);
   };
   return { queued, isReturnedAfter };
