@@ -147,7 +147,7 @@ await Promise.all(apps.map((app) => app.close()));
 
 @pytest.mark.parametrize(
     ("nest", "module", "manager", "keyv"),
-    [("12", "12", "7", "6"), pytest.param("10", "3.0.0", "6", "5", marks=pytest.mark.soak)],
+    [("12", "12", "8", "6"), pytest.param("10", "3.0.0", "6", "5", marks=pytest.mark.soak)],
 )
 def test_nestjs_shares_a_query_within_a_tenant_and_stores_no_old_row(
     shared_cluster: ProcessCluster, tmp_path: Path, nest: str, module: str, manager: str, keyv: str

@@ -27,7 +27,7 @@ interface Envelope {
   expires?: number;
 }
 
-/** The parts of cache-manager 6 and 7 that are used here. */
+/** The parts of cache-manager 6 to 8 that are used here. */
 export interface CacheManager {
   stores: readonly object[];
   wrap: unknown;
