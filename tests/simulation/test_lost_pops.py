@@ -5,17 +5,21 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
+from collections.abc import Callable
 from random import Random
 
 import pytest
 
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, NotReady, OutcomeUnknown, Overloaded
+from cacheservice.node.changes import Change
+from cacheservice.node.cluster.transport import PeerUnreachable
 from cacheservice.node.operations import CollectionWritten, Operation, Result, TransactionResult
 from cacheservice.resp.transaction import build
 from cacheservice.server.codecs import collections
 from cacheservice.v1 import collections_pb2 as pb
 from tests.simulation.marks import SEEDS, in_simulation
+from tests.simulation.network import Lane
 from tests.simulation.redis_commands import call
 from tests.simulation.restarts import simulate
 from tests.simulation.world import SimNode, World
@@ -68,6 +72,18 @@ def roles_of(world: World) -> dict[str, SimNode]:
     return {role: world.nodes[node_id] for role, node_id in named.items()}
 
 
+def add_slow_lane(node: SimNode, seconds: float, takes_it: Callable[[Change], bool]) -> None:
+    """Has some requests to replicas wait on the node, as large ones do on their own connection."""
+    replicate, lanes = node.replicate, {False: Lane(), True: Lane()}
+
+    async def send(node_id, changes, **options):
+        await asyncio.sleep(seconds if takes_it(changes[0]) else 0)
+        return await replicate(node_id, changes, **options)
+
+    node.lane = lambda _, changes: lanes[takes_it(changes[0])]
+    node.replicate = lambda *args, **options: node.spawn(send(*args, **options))
+
+
 class Queues:
     """Jobs in all kinds of entries, and workers that wait for each result."""
 
@@ -98,11 +114,11 @@ class Queues:
             self.taken += jobs_in(result)
             await asyncio.sleep(self._random.uniform(0, 0.002))
 
-    async def check(self) -> None:
+    async def check(self, node_id: str = "n1") -> None:
         """Each job has reached one worker or is still there."""
         reads = ["LRANGE {q}list 0 -1", "SMEMBERS {q}set", "ZRANGE {q}sorted 0 -1"]
         reads.append(" ".join(["MGET", *[f"{{q}}{at}" for at in range(JOBS)]]))
-        left = [job for read in reads for job in jobs_in(await call(self._world.nodes["n1"], read))]
+        left = [job for read in reads for job in jobs_in(await call(self._world.nodes[node_id], read))]
         assert sorted(self.taken + left) == sorted(self.pushed)
         assert self.taken
         assert left
@@ -149,6 +165,25 @@ def test_no_job_is_lost_when_a_node_pauses(called: str, paused: str, seconds: in
 @pytest.mark.parametrize("paused", ["primary replica", "primary replica other"])
 def test_no_job_is_lost_when_all_holders_pause(paused: str, seed: int) -> None:
     story(seed, "other", paused, 7)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *in_simulation(range(1, SEEDS // 10))])
+@pytest.mark.parametrize("called", ["other", "replica"])
+def test_no_job_is_lost_when_the_primary_crashes(called: str, seed: int) -> None:
+    async def play(world: World) -> None:
+        random, roles = Random(seed), roles_of(world)
+        queues = Queues(world, random)
+        await queues.fill()
+        add_slow_lane(roles["primary"], 0.02, lambda change: change.version % 3 == 0)
+        workers = [roles[called].spawn(queues.work(roles[called], pop)) for pop in POPS]
+        await asyncio.sleep(random.uniform(0.02, 0.2))
+        queues.is_working = False
+        world.crash(roles["primary"].node_id)
+        await asyncio.gather(*workers)
+        await queues.check(roles[called].node_id)
+
+    simulate(seed, 3, play, has_disks=False)
 
 
 @pytest.mark.slow
@@ -285,5 +320,41 @@ def test_a_node_that_wakes_executes_no_pop_that_had_not_arrived() -> None:
         with pytest.raises(NotReady, match="was not executed"):
             await popping
         assert await call(primary, "LLEN {q}list") == b":1\r\n"
+
+    simulate(0, 3, play, has_disks=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["", "crash", "lost request"])
+@pytest.mark.parametrize("later", ["RPUSH {q}list job-2", "LPOP {q}list"])
+@pytest.mark.parametrize("pop", ["ListPop", "RPOP {q}list", "RPOP {q}list; SET {q}taken 1"])
+def test_no_later_write_takes_a_job_from_the_replica_before_its_pop_has_arrived(
+    pop: str, later: str, fault: str
+) -> None:
+    async def play(world: World) -> None:
+        primary, _, other = roles_of(world).values()
+        request = pb.ListPushRequest(key="{q}list", elements=[b"job-1".ljust(300_000)])
+        await primary.serve(collections.decode(request), TIMEOUT_MS)
+        replicate = primary.replicate
+
+        async def lose_pop(node_id, changes, **options):
+            if len(changes[0].completions) > 100_000:
+                primary.replicate = replicate
+                raise PeerUnreachable(node_id, "reset", maybe_executed=True)
+            return await replicate(node_id, changes, **options)
+
+        if fault == "lost request":
+            primary.replicate = lose_pop
+        add_slow_lane(primary, 0.2, lambda change: len(change.completions) > 100_000)
+        popping = other.spawn(other.serve(operation_of(pop, 0), TIMEOUT_MS))
+        await asyncio.sleep(0.05)
+        writing = other.spawn(call(other, later))
+        await asyncio.sleep(0.05)
+        if fault == "crash":
+            world.crash(primary.node_id)
+        [result] = await popping
+        jobs = jobs_in(result) + jobs_in(await writing) + jobs_in(await call(other, "LRANGE {q}list 0 -1"))
+        assert sorted(job.strip() for job in jobs) == [b"job-1", b"job-2"][: 1 + ("PUSH" in later)]
+        assert not world.bugs
 
     simulate(0, 3, play, has_disks=False)

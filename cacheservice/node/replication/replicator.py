@@ -17,7 +17,7 @@ from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.changes import ABSENCE, CHECK, NO_BASE, NOT_APPLIED, Change, GroupMark, bytes_in
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wait_ms, timeout_for_size_ms
-from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.cluster.transport import Transport
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.rebalancing.in_flight import InFlight, ValueDelivery
@@ -28,6 +28,7 @@ from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.survivors import Survivors
 from cacheservice.node.replication.forked_writes import ForkedWrites
+from cacheservice.node.replication.pop_order import PopOrder, versions_in
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.replication.takeover import Acks, Takeover
 from cacheservice.node.replication.window import Window
@@ -37,7 +38,7 @@ from cacheservice.node.shard.disk.disk import NOT_DURABLE
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.unconfirmed import Group
 from cacheservice.telemetry.latency import CALL_WAITS, REPLICAS
-from cacheservice.util.eager_future import EagerFuture, as_eager
+from cacheservice.util.eager_future import EagerFuture
 from cacheservice.util.scheduler import Scheduler
 
 TIMEOUTS_PER_REQUEST: Final = 4
@@ -157,6 +158,8 @@ class Replicator:
         self._writes: dict[_Write, None] = {}
         self._resent: dict[tuple[str, str], EagerFuture[list[int]]] = {}
         """By replica and key: the request that carries a large entry, because a delta had no base."""
+        self._orders: dict[str, PopOrder] = {}
+        """By replica, for this term."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0
 
@@ -213,6 +216,7 @@ class Replicator:
             self.hints.add(key)
         self.in_flight.term_began(self._ownership.term)
         self._resent.clear()
+        self._orders.clear()
         self._answered_at.clear()
         for write in list(self._writes):
             write.may_overtake = False
@@ -424,10 +428,12 @@ class Replicator:
         assert delivery is not None
         if self._lacking:
             changes = self._adapted(write, node_id, rows, changes)
-        self.in_flight.add(delivery, node_id, self._transport.lane(node_id, changes), changes)
+        lane, order = self._transport.lane(node_id, changes), self._orders.get(node_id)
+        if order is None or order.term != term:
+            order = self._orders[node_id] = PopOrder(self._transport, node_id, term)
+        self.in_flight.add(delivery, node_id, lane, changes)
         timeout_ms = timeout_for_size_ms(TIMEOUTS_PER_REQUEST * self._timeout_ms, self._bytes_in_flight)
-        sent = self._transport.replicate(node_id, changes, term=term, timeout_ms=timeout_ms)
-        request = write.requests[node_id] = as_eager(sent)
+        request = write.requests[node_id] = order.send(changes, lane, timeout_ms)
         request.when_done(partial(self._on_response, write, delivery, node_id, term, rows, changes))
 
     def _adapted(
@@ -453,10 +459,7 @@ class Replicator:
         response: EagerFuture[list[int]],
     ) -> None:
         """Counts a replica's response. Sends it what it lacks, or ends the round if it was the last."""
-        try:
-            versions = [] if response.cancelled() else response.result()
-        except PeerUnreachable:
-            versions = []
+        versions = versions_in(response)
         if len(versions) != len(rows):
             self._agreement.end_term(term, node_id)
             return

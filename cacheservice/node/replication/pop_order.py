@@ -1,0 +1,116 @@
+"""Keeps the later changes of a key from reaching a replica before a pop does.
+
+The completion record of a pop has the only copy of its elements. A later state of the key lacks them, so a
+replica that got it first and then became the primary would have them nowhere. Requests on one lane
+(`Transport.lane`) keep their order. One for another lane is held back until the pop has arrived.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+
+from cacheservice.node.changes import Change
+from cacheservice.node.cluster.transport import PeerUnreachable, Transport
+from cacheservice.node.shard.completions import adds_pop
+from cacheservice.util.eager_future import EagerFuture, as_eager
+
+
+class _Pops:
+    """A request with pops of `keys`, which the replica has not confirmed."""
+
+    def __init__(self, keys: list[str], lane: object) -> None:
+        self.keys = keys
+        self.lane = lane
+
+
+class _Held:
+    """A request that has yet to be sent."""
+
+    def __init__(self, changes: Sequence[Change], timeout_ms: int) -> None:
+        self.changes = changes
+        self.timeout_ms = timeout_ms
+        self.response: EagerFuture[list[int]] = EagerFuture()
+
+    def on_response(self, response: EagerFuture[list[int]]) -> None:
+        self.response.deliver(versions_in(response))
+
+
+class PopOrder:
+    """Sends changes to one replica in one term."""
+
+    def __init__(self, transport: Transport, node_id: str, term: int) -> None:
+        self.term = term
+        self._transport = transport
+        self._node_id = node_id
+        self._pops: dict[str, _Pops] = {}
+        """The latest pop of each key. The earlier ones have arrived, or are ahead of it on its lane."""
+        self._held: deque[_Held] = deque()
+        self._last_held: dict[str, _Held] = {}
+        """By key. Later requests for it are held too, because in_flight.py relies on each lane's order."""
+        self._has_failed = False
+        """Whether a pop may never arrive. That ends the term, and the next one sends the keys' states."""
+
+    def send(self, changes: Sequence[Change], lane: object, timeout_ms: int) -> EagerFuture[list[int]]:
+        """Like `Transport.replicate`. Once a pop has failed, it sends nothing and gives no versions."""
+        if not (self._has_failed or self._overtakes(changes, lane) or self._follows_held(changes)):
+            return self._send_now(changes, lane, timeout_ms)
+        held = _Held(changes, timeout_ms)
+        self._held.append(held)
+        for change in changes:
+            self._last_held[change.key] = held
+        self._release()
+        return held.response
+
+    def _overtakes(self, changes: Sequence[Change], lane: object) -> bool:
+        if self._pops:
+            for change in changes:
+                pops = self._pops.get(change.key)
+                if pops is not None and pops.lane != lane:
+                    return True
+        return False
+
+    def _follows_held(self, changes: Sequence[Change]) -> bool:
+        return len(self._held) > 0 and any(change.key in self._last_held for change in changes)
+
+    def _send_now(self, changes: Sequence[Change], lane: object, timeout_ms: int) -> EagerFuture[list[int]]:
+        sent = self._transport.replicate(self._node_id, changes, term=self.term, timeout_ms=timeout_ms)
+        request = as_eager(sent)
+        if keys := [change.key for change in changes if adds_pop(change.completions)]:
+            pops = _Pops(keys, lane)
+            for key in keys:
+                self._pops[key] = pops
+            request.when_done(partial(self._on_response, pops))
+        return request
+
+    def _on_response(self, pops: _Pops, response: EagerFuture[list[int]]) -> None:
+        self._has_failed = self._has_failed or not versions_in(response)
+        for key in pops.keys:
+            if self._pops.get(key) is pops:
+                del self._pops[key]
+        self._release()
+
+    def _release(self) -> None:
+        """Sends or fails the held requests in order, up to the first whose pop is still on its way."""
+        while self._held:
+            held = self._held[0]
+            if self._has_failed:
+                held.response.future.set_result([])
+            else:
+                lane = self._transport.lane(self._node_id, held.changes)
+                if self._overtakes(held.changes, lane):
+                    return
+                self._send_now(held.changes, lane, held.timeout_ms).when_done(held.on_response)
+            self._held.popleft()
+            for change in held.changes:
+                if self._last_held.get(change.key) is held:
+                    del self._last_held[change.key]
+
+
+def versions_in(response: EagerFuture[list[int]]) -> list[int]:
+    """Returns the versions in a replica's response; none if the request has failed."""
+    try:
+        return [] if response.cancelled() else response.result()
+    except PeerUnreachable:
+        return []
