@@ -129,6 +129,38 @@ def test_a_queue_of_writes_counts_only_against_a_replica_that_works_it_off_slowl
     simulate(3, story)
 
 
+@pytest.mark.parametrize(("seconds", "is_excluded"), [(0.3, False), (0.7, True)])
+@pytest.mark.parametrize("last_sign", ["a write", "a term"])
+def test_an_overdue_write_gets_a_replica_excluded_only_after_the_usual_silence(
+    last_sign: str, seconds: float, is_excluded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(world: World) -> None:
+        host, key = world.nodes["n1"], key_of(world, "n1", "n3")
+        replicate, ownership = host.replicate, host.node.ownership
+        world.network.max_delay_ms = 1
+
+        async def hold_up(node_id: str, changes: list[Any], **options: Any) -> list[int]:
+            await asyncio.sleep(1.5 if changes[0].key == key else 0)
+            return await replicate(node_id, changes, **options)
+
+        monkeypatch.setattr(host, "replicate", hold_up)
+        host.spawn(host.serve(Set(key, b"v"), 5_000))
+        pause = asyncio.create_task(asyncio.sleep(0.45))
+        await asyncio.sleep(0.3)
+        if last_sign == "a write":
+            await host.serve(Set(f"{{{key}}}", b"v"), 5_000)
+        else:
+            term = ownership.term
+            host.node.agreement.end_term(term, "n2")
+            await host.spawn(host.node.proposer.review())
+            assert ownership.term != term
+        await pause
+        await world.stand_still(world.nodes["n3"], seconds)
+        assert ("n3" not in ownership.configuration.members) is is_excluded
+
+    simulate(3, story)
+
+
 def test_a_hanging_node_is_excluded_although_all_callers_are_hurried() -> None:
     async def story(world: World) -> None:
         host = world.nodes["n1"]

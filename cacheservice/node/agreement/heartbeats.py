@@ -46,6 +46,7 @@ class Heartbeats:
     def term_began(self) -> None:
         current = self._ownership.configuration
         self._round = _heartbeat_round(current, self._peers.node_id)
+        self._turns.take_suspects()  # All members have just responded, and are now busy resending writes.
         self._lateness.term_began({node_id: record.process for node_id, record in current.records.items()})
 
     async def run(self) -> None:

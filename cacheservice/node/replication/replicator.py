@@ -147,6 +147,7 @@ class Replicator:
         self._changes_in_flight = 0
         self._answered_at: dict[str, int] = {}
         """By replica, the time of its last response in this term."""
+        self._term_began_at = 0
         self._shard = shard
         self.max_response_bytes = max_response_bytes
         self._clock = clock
@@ -218,6 +219,7 @@ class Replicator:
         self._resent.clear()
         self._orders.clear()
         self._answered_at.clear()
+        self._term_began_at = self._clock.now_ms()
         for write in list(self._writes):
             write.may_overtake = False
             self._restart(write, is_unbroken)
@@ -538,11 +540,6 @@ class Replicator:
         queued_ms = self._changes_in_flight // CHANGES_PER_MS
         return timeout_for_size_ms(self._timeout_ms * percent // 100 + queued_ms, self._bytes_in_flight)
 
-    def _is_queued(self, write: _Write, node_id: str, now: int) -> bool:
-        """Whether a write only waits for its turn at a replica that keeps answering earlier ones."""
-        answered_at = self._answered_at.get(node_id, write.began)
-        return now <= write.due_at and now - answered_at < write.late_at - write.began
-
     def _states(self, keys: list[str]) -> list[Change]:
         """Returns the keys' states for one message.
 
@@ -639,10 +636,7 @@ class Replicator:
         """Reports the replicas that are late, and fails the writes whose time has run out."""
         now, self._timer = self._clock.now_ms(), None
         for write in list(self._writes):
-            if write.late_at <= now:
-                for node_id in write.requests:
-                    if not self._is_queued(write, node_id, now):
-                        self._agreement.suspect(node_id)
+            due = write.late_at if write.late_at > now else self._report_late(write, now)
             if write.deadline <= now:
                 late = ", ".join(write.requests) or "a replica"
                 error = NotReady(f"{late} did not confirm the operation in time")
@@ -650,8 +644,25 @@ class Replicator:
                     self._fail(write, row, error)
                 self._finish(write)
             else:
-                due = write.late_at if write.late_at > now else now + self._timeout_ms
                 self._check_at(max(now + MIN_CHECK_MS, min(due, write.deadline)), now)
+
+    def _report_late(self, write: _Write, now: int) -> int:
+        """Reports the replicas that a write still waits for, and returns when to check it again.
+
+        A suspect gets little time for a ping, which a busy node may miss. So it must have been silent since
+        its last response or vote. Otherwise it is only late, unless it is working off a queue in time.
+        """
+        due = now + self._timeout_ms
+        for node_id in write.requests:
+            heard_at = self._answered_at.get(node_id, self._term_began_at)
+            silent_at = write.late_at + max(0, heard_at - write.began)
+            if silent_at <= now:
+                self._agreement.suspect(node_id)
+            else:
+                due = min(due, silent_at)
+                if write.due_at < now or node_id not in self._answered_at:
+                    self._agreement.lateness.missed(node_id)
+        return due
 
 
 def _no_room(node_id: str, key: str) -> TooFewReplicas:
