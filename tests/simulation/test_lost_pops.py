@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Callable
+from contextlib import closing
 from random import Random
 
 import pytest
@@ -53,7 +54,7 @@ def operation_of(pop: str, number: int) -> Operation:
 
 def jobs_in(result: Result | bytes) -> list[bytes]:
     if isinstance(result, CollectionWritten):
-        return list(result.response.elements)
+        return [each for each in result.response.elements if each.startswith(b"job-")]
     reply = b"".join(result.response) if isinstance(result, TransactionResult) else result
     return re.findall(rb"job-\w+", reply) if isinstance(reply, bytes) else []
 
@@ -76,12 +77,15 @@ def add_slow_lane(node: SimNode, seconds: float, takes_it: Callable[[Change], bo
     """Has some requests to replicas wait on the node, as large ones do on their own connection."""
     replicate, lanes = node.replicate, {False: Lane(), True: Lane()}
 
-    async def send(node_id, changes, **options):
-        await asyncio.sleep(seconds if takes_it(changes[0]) else 0)
-        return await replicate(node_id, changes, **options)
+    async def send(request, is_slow):
+        with closing(request):
+            await asyncio.sleep(seconds if is_slow else 0)
+            return await request
 
     node.lane = lambda _, changes: lanes[takes_it(changes[0])]
-    node.replicate = lambda *args, **options: node.spawn(send(*args, **options))
+    node.replicate = lambda node_id, changes, **options: node.spawn(
+        send(replicate(node_id, changes, **options), takes_it(changes[0]))
+    )
 
 
 class Queues:
@@ -170,18 +174,21 @@ def test_no_job_is_lost_when_all_holders_pause(paused: str, seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *in_simulation(range(1, SEEDS // 10))])
 @pytest.mark.parametrize("called", ["other", "replica"])
-def test_no_job_is_lost_when_the_primary_crashes(called: str, seed: int) -> None:
+def test_no_job_is_lost_and_no_call_fails_when_the_primary_crashes(called: str, seed: int) -> None:
     async def play(world: World) -> None:
         random, roles = Random(seed), roles_of(world)
         queues = Queues(world, random)
         await queues.fill()
+        await asyncio.sleep(10)  # A node cannot rule out attempts from about the time of its start.
         add_slow_lane(roles["primary"], 0.02, lambda change: change.version % 3 == 0)
-        workers = [roles[called].spawn(queues.work(roles[called], pop)) for pop in POPS]
+        commands = [*POPS, "RPUSH {q}list other", "SADD {q}set other", "INCR {q}count"]
+        workers = [roles[called].spawn(queues.work(roles[called], each)) for each in commands]
         await asyncio.sleep(random.uniform(0.02, 0.2))
         queues.is_working = False
         world.crash(roles["primary"].node_id)
         await asyncio.gather(*workers)
         await queues.check(roles[called].node_id)
+        assert not queues.errors
 
     simulate(seed, 3, play, has_disks=False)
 

@@ -28,7 +28,7 @@ from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.survivors import Survivors
 from cacheservice.node.replication.forked_writes import ForkedWrites
-from cacheservice.node.replication.pop_order import PopOrder, versions_in
+from cacheservice.node.replication.record_order import RecordOrder, versions_in
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.replication.takeover import Acks, Takeover
 from cacheservice.node.replication.window import Window
@@ -159,7 +159,7 @@ class Replicator:
         self._writes: dict[_Write, None] = {}
         self._resent: dict[tuple[str, str], EagerFuture[list[int]]] = {}
         """By replica and key: the request that carries a large entry, because a delta had no base."""
-        self._orders: dict[str, PopOrder] = {}
+        self._orders: dict[str, RecordOrder] = {}
         """By replica, for this term."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0
@@ -432,7 +432,7 @@ class Replicator:
             changes = self._adapted(write, node_id, rows, changes)
         lane, order = self._transport.lane(node_id, changes), self._orders.get(node_id)
         if order is None or order.term != term:
-            order = self._orders[node_id] = PopOrder(self._transport, node_id, term)
+            order = self._orders[node_id] = RecordOrder(self._transport, node_id, term)
         self.in_flight.add(delivery, node_id, lane, changes)
         timeout_ms = timeout_for_size_ms(TIMEOUTS_PER_REQUEST * self._timeout_ms, self._bytes_in_flight)
         request = write.requests[node_id] = order.send(changes, lane, timeout_ms)

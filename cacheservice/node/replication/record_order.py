@@ -1,8 +1,8 @@
-"""Keeps the later changes of a key from reaching a replica before a pop does.
+"""Keeps the later changes of a key from reaching a replica before a completion record does.
 
-The completion record of a pop has the only copy of its elements. A later state of the key lacks them, so a
-replica that got it first and then became the primary would have them nowhere. Requests on one lane
-(`Transport.lane`) keep their order. One for another lane is held back until the pop has arrived.
+A later state includes the recorded write. A replica that got it first and then became the primary could not
+answer the retries of the key's writes, and would have the elements of a pop nowhere. Requests on one lane
+(`Transport.lane`) keep their order. One for another lane is held back until the record has arrived.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from functools import partial
 
 from cacheservice.node.changes import Change
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.shard.completions import adds_pop
+from cacheservice.node.shard.completions import has_records
 from cacheservice.util.eager_future import EagerFuture, as_eager
 
 
-class _Pops:
-    """A request with pops of `keys`, which the replica has not confirmed."""
+class _Sent:
+    """A request with records of `keys`, which the replica has not confirmed."""
 
     def __init__(self, keys: list[str], lane: object) -> None:
         self.keys = keys
@@ -37,23 +37,23 @@ class _Held:
         self.response.deliver(versions_in(response))
 
 
-class PopOrder:
+class RecordOrder:
     """Sends changes to one replica in one term."""
 
     def __init__(self, transport: Transport, node_id: str, term: int) -> None:
         self.term = term
         self._transport = transport
         self._node_id = node_id
-        self._pops: dict[str, _Pops] = {}
-        """The latest pop of each key. The earlier ones have arrived, or are ahead of it on its lane."""
+        self._sent: dict[str, _Sent] = {}
+        """The latest record of each key. The earlier ones have arrived, or are ahead of it on its lane."""
         self._held: deque[_Held] = deque()
         self._last_held: dict[str, _Held] = {}
         """By key. Later requests for it are held too, because in_flight.py relies on each lane's order."""
         self._has_failed = False
-        """Whether a pop may never arrive. That ends the term, and the next one sends the keys' states."""
+        """Whether a record may never arrive. That ends the term, and the next one sends the keys' states."""
 
     def send(self, changes: Sequence[Change], lane: object, timeout_ms: int) -> EagerFuture[list[int]]:
-        """Like `Transport.replicate`. Once a pop has failed, it sends nothing and gives no versions."""
+        """Like `Transport.replicate`. Once a record may be lost, it sends nothing and gives no versions."""
         if not (self._has_failed or self._overtakes(changes, lane) or self._follows_held(changes)):
             return self._send_now(changes, lane, timeout_ms)
         held = _Held(changes, timeout_ms)
@@ -64,10 +64,10 @@ class PopOrder:
         return held.response
 
     def _overtakes(self, changes: Sequence[Change], lane: object) -> bool:
-        if self._pops:
+        if self._sent:
             for change in changes:
-                pops = self._pops.get(change.key)
-                if pops is not None and pops.lane != lane:
+                sent = self._sent.get(change.key)
+                if sent is not None and sent.lane != lane:
                     return True
         return False
 
@@ -75,24 +75,25 @@ class PopOrder:
         return len(self._held) > 0 and any(change.key in self._last_held for change in changes)
 
     def _send_now(self, changes: Sequence[Change], lane: object, timeout_ms: int) -> EagerFuture[list[int]]:
-        sent = self._transport.replicate(self._node_id, changes, term=self.term, timeout_ms=timeout_ms)
-        request = as_eager(sent)
-        if keys := [change.key for change in changes if adds_pop(change.completions)]:
-            pops = _Pops(keys, lane)
+        request = as_eager(
+            self._transport.replicate(self._node_id, changes, term=self.term, timeout_ms=timeout_ms)
+        )
+        if keys := [change.key for change in changes if has_records(change.completions)]:
+            sent = _Sent(keys, lane)
             for key in keys:
-                self._pops[key] = pops
-            request.when_done(partial(self._on_response, pops))
+                self._sent[key] = sent
+            request.when_done(partial(self._on_response, sent))
         return request
 
-    def _on_response(self, pops: _Pops, response: EagerFuture[list[int]]) -> None:
+    def _on_response(self, sent: _Sent, response: EagerFuture[list[int]]) -> None:
         self._has_failed = self._has_failed or not versions_in(response)
-        for key in pops.keys:
-            if self._pops.get(key) is pops:
-                del self._pops[key]
+        for key in sent.keys:
+            if self._sent.get(key) is sent:
+                del self._sent[key]
         self._release()
 
     def _release(self) -> None:
-        """Sends or fails the held requests in order, up to the first whose pop is still on its way."""
+        """Sends or fails the held requests in order, up to the first that would overtake a record."""
         while self._held:
             held = self._held[0]
             if self._has_failed:
