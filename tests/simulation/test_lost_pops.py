@@ -54,7 +54,7 @@ def operation_of(pop: str, number: int) -> Operation:
 
 def jobs_in(result: Result | bytes) -> list[bytes]:
     if isinstance(result, CollectionWritten):
-        return [each for each in result.response.elements if each.startswith(b"job-")]
+        return [each for each in result.response.elements if each != b"other"]
     reply = b"".join(result.response) if isinstance(result, TransactionResult) else result
     return re.findall(rb"job-\w+", reply) if isinstance(reply, bytes) else []
 
