@@ -597,7 +597,7 @@ class RangeTombstones:
         return self._table.budget.total
 
     def __iter__(self) -> Iterator[RangeTombstone]:
-        return iter(_from_rows(self._table.latest(self._table.count)))
+        return iter(_from_rows(self._table.versions()))
 
     def __len__(self) -> int:
         return self._table.count

@@ -3,58 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from heapq import heappop, heappush, heapreplace, merge
-from itertools import islice
-from operator import itemgetter
+from heapq import heappop, heappush, heapreplace
 from typing import Final
 
 from mypy_extensions import i64
 
 from cacheservice.node.memory.budgets import Budgets, text_bytes
+from cacheservice.node.tombstones.row_log import RowLog
 
 ROW_BYTES: Final = 170
-"""Approximate memory of a row without its name: a slot of a dict, a string and one integer."""
+"""Approximate memory of a row without its name's text: a string, and its part of a log that is half used."""
 EXPIRATIONS_PER_STEP: Final = 50
 
-_VERSION_BITS: Final = 64
-_TIME_BITS: Final = 44
-_SERIAL_SHIFT: Final = _VERSION_BITS + _TIME_BITS
-_VERSION_MASK: Final = (1 << _VERSION_BITS) - 1
-_TIME_MASK: Final = (1 << _TIME_BITS) - 1
-_BATCH_PART: Final = 64
 _PARTS: Final = 64
-"""Number of dicts for an account's rows, a power of two. Resizing a single one would take up to 15 ms."""
+"""Number of logs for an account's rows, a power of two. Compacting a single one would hold up the node."""
 
 
 def _part_of(name: str) -> int:
     name_hash: i64 = hash(name)
-    return name_hash >> 32 & _PARTS - 1  # A dict uses the lowest bits.
-
-
-class _Part:
-    """Rows by name, the oldest first. Each integer has a serial number, a time and a version."""
-
-    def __init__(self) -> None:
-        self.by_name: dict[str, int] = {}
-        self._oldest: list[tuple[str, int]] = []
-        """The next candidates for `oldest`, in reverse. A dict is slow to find its first row after removals,
-        and an OrderedDict takes twice the memory."""
-        self._most = 0
-
-    def oldest(self) -> tuple[str, int]:
-        """Returns the oldest name and its row. There must be one."""
-        while True:
-            if not self._oldest:
-                count = len(self.by_name)
-                self._most = max(self._most, count)
-                if count < self._most // 4:  # Removals do not shrink a dict.
-                    self.by_name, self._most = dict(self.by_name.items()), count
-                self._oldest = list(islice(self.by_name.items(), 1 + count // _BATCH_PART))
-                self._oldest.reverse()
-            name, row = self._oldest[-1]
-            if self.by_name.get(name, 0) == row:
-                return name, row
-            self._oldest.pop()
+    return name_hash >> 32 & _PARTS - 1  # A log uses the lowest bits.
 
 
 class _Rows:
@@ -63,43 +30,43 @@ class _Rows:
     def __init__(self, account: str) -> None:
         self.account = account
         self.count = 0
-        self.parts: dict[int, _Part] = {}
+        self._parts: list[RowLog | None] = [None] * _PARTS
         self._heads: list[int] = []
-        """A heap that finds the part with the oldest row. For each part it has `row * _PARTS + index`, where
-        `row` is the part's oldest row, or an older one that has since been removed."""
+        """A heap that finds the part with the oldest row. For each part it has `serial * _PARTS + index`,
+        with the serial number of the part's oldest row, or of an older one that has since been removed."""
 
-    def get(self, name: str) -> int:
-        """Returns the name's row, or 0."""
-        part = self.parts.get(_part_of(name))
-        return 0 if part is None else part.by_name.get(name, 0)
+    def parts(self) -> list[RowLog]:
+        return [part for part in self._parts if part is not None]
 
-    def add(self, name: str, row: int) -> None:
+    def find(self, name: str) -> tuple[RowLog | None, i64]:
+        """Returns the part and the position of the name's row. The part is None if there is no row."""
+        part = self._parts[_part_of(name)]
+        position = -1 if part is None else part.find(name)
+        return part if position >= 0 else None, position
+
+    def add(self, serial: int, name: str, version: int, time: int) -> None:
         index = _part_of(name)
-        part = self.parts.get(index)
+        part = self._parts[index]
         if part is None:
-            part = self.parts[index] = _Part()
-            heappush(self._heads, row * _PARTS + index)
-        part.by_name[name] = row
+            part = self._parts[index] = RowLog()
+            heappush(self._heads, serial * _PARTS + index)
+        part.add(serial, name, version, time)
         self.count += 1
 
-    def remove(self, name: str) -> None:
-        del self.parts[_part_of(name)].by_name[name]
-        self.count -= 1
-
-    def oldest(self) -> tuple[str, int]:
-        """Returns the oldest name and its row. There must be one."""
+    def oldest(self) -> tuple[RowLog, i64]:
+        """Returns the part and the position of the oldest row. There must be one."""
         while True:
             bound = self._heads[0]
             index = bound & _PARTS - 1
-            part = self.parts[index]
-            if not part.by_name:
+            part = self._parts[index]
+            if part is None or not part.count:
                 heappop(self._heads)
-                del self.parts[index]
+                self._parts[index] = None
                 continue
-            name, row = part.oldest()
-            head = row * _PARTS + index
+            position = part.oldest()
+            head: int = part.serial(position) * _PARTS + index
             if head == bound:
-                return name, row
+                return part, position
             heapreplace(self._heads, head)
 
 
@@ -127,7 +94,6 @@ class VersionTable:
         """The serial number of the row that `on_drop` has got last."""
         self.budget = budgets.add_table(resource, self._evict)
         self._budgets = budgets
-        self._began = now
         self._lifetime_ms = lifetime_ms
         self._on_drop = on_drop
         self._by_account: dict[str, _Rows] = {}
@@ -139,17 +105,18 @@ class VersionTable:
 
     def version(self, name: str) -> int:
         """Returns the name's version; 0 if it has no row."""
-        row = self._row(name)
-        return row & _VERSION_MASK if row else 0
+        part, position = self._find(name)
+        return 0 if part is None else part.version(position)
 
     def time(self, name: str) -> int | None:
         """Returns when the name's row was put; None if it has none."""
-        row = self._row(name)
-        return self._time_in(row) if row else None
+        part, position = self._find(name)
+        return None if part is None else part.time(position)
 
     def serial(self, name: str) -> int:
         """Returns the serial number of the name's row; 0 if it has none."""
-        return self._row(name) >> _SERIAL_SHIFT
+        part, position = self._find(name)
+        return 0 if part is None else part.serial(position)
 
     def put(self, name: str, version: int, now: int, account: str) -> None:
         """Adds or replaces a row, as the newest. Call `trim` after the last one."""
@@ -159,7 +126,7 @@ class VersionTable:
             rows = self._by_account[account] = _Rows(account)
         self.count += 1
         self.added += 1
-        rows.add(name, (self.added << _TIME_BITS | now - self._began) << _VERSION_BITS | version)
+        rows.add(self.added, name, version, now)
         if account != self._uncharged_account:
             self._charge()
             self._uncharged_account = account
@@ -177,23 +144,19 @@ class VersionTable:
     def remove(self, name: str) -> None:
         """Removes the row, if there is one."""
         for rows in self._by_account.values():
-            if rows.get(name):
-                self._remove(rows, name)
+            part, position = rows.find(name)
+            if part is not None:
+                self._remove(rows, part, position)
                 return
 
     def names(self) -> list[str]:
         """Returns all names, in no particular order."""
-        names: list[str] = []
-        for rows in self._by_account.values():
-            for part in rows.parts.values():
-                names.extend(part.by_name)
-        return names
+        return [name for part in self._parts() for name in part.names()]
 
-    def latest(self, count: int) -> list[tuple[str, int]]:
-        """Returns the names and versions that were put last, the oldest first."""
-        parts = [part for rows in self._by_account.values() for part in rows.parts.values()]
-        newest = merge(*[reversed(part.by_name.items()) for part in parts], key=itemgetter(1), reverse=True)
-        return [(name, row & _VERSION_MASK) for name, row in islice(newest, count)][::-1]
+    def versions(self) -> list[tuple[str, int]]:
+        """Returns all names with their versions, the oldest first."""
+        rows = sorted([row for part in self._parts() for row in part.versions()])
+        return [(name, version) for _, name, version in rows]
 
     def expire(self, now: int) -> bool:
         """Drops a bounded number of expired rows; returns whether there may be more."""
@@ -202,7 +165,8 @@ class VersionTable:
         expires_at, left = now + self._lifetime_ms, EXPIRATIONS_PER_STEP
         for rows in list(self._by_account.values()):
             while rows.count:
-                ends = self._time_in(rows.oldest()[1]) + self._lifetime_ms
+                part, position = rows.oldest()
+                ends = part.time(position) + self._lifetime_ms
                 if now < ends:
                     expires_at = min(expires_at, ends)
                     break
@@ -213,28 +177,31 @@ class VersionTable:
         self._expires_at = expires_at
         return False
 
-    def _row(self, name: str) -> int:
-        for rows in self._by_account.values():
-            row = rows.get(name)
-            if row:
-                return row
-        return 0
+    def _parts(self) -> list[RowLog]:
+        return [part for rows in self._by_account.values() for part in rows.parts()]
 
-    def _time_in(self, row: int) -> int:
-        return self._began + (row >> _VERSION_BITS & _TIME_MASK)
+    def _find(self, name: str) -> tuple[RowLog | None, i64]:
+        for rows in self._by_account.values():
+            part, position = rows.find(name)
+            if part is not None:
+                return part, position
+        return None, 0
 
     def _evict(self, account: str) -> bool:
         rows = self._by_account[account]
-        name, row = rows.oldest()
-        self._remove(rows, name)
-        self.last_dropped = row >> _SERIAL_SHIFT
+        part, position = rows.oldest()
+        name, version, time = part.name(position), part.version(position), part.time(position)
+        self.last_dropped = part.serial(position)
+        self._remove(rows, part, position)
         if self._on_drop is not None:
-            self._on_drop(name, row & _VERSION_MASK, self._time_in(row))
+            self._on_drop(name, version, time)
         return True
 
-    def _remove(self, rows: _Rows, name: str) -> None:
-        rows.remove(name)
+    def _remove(self, rows: _Rows, part: RowLog, position: i64) -> None:
+        size = ROW_BYTES + text_bytes(part.name(position))
+        part.remove(position)
+        rows.count -= 1
         if not rows.count:
             del self._by_account[rows.account]
         self.count -= 1
-        self.budget.charge(rows.account, -ROW_BYTES - text_bytes(name))
+        self.budget.charge(rows.account, -size)

@@ -167,7 +167,7 @@ def test_a_version_table_beside_a_dict(steps: list[tuple[str, int, int, int]]) -
         else:
             table.remove(name)
         assert {each: (table.version(each), table.time(each)) for each in table.names()} == model
-        assert table.latest(3) == [(each, row[0]) for each, row in model.items()][-3:]
+        assert table.versions() == [(each, row[0]) for each, row in model.items()]
         assert table.budget.total == table.count * (ROW_BYTES + 2) == len(model) * (ROW_BYTES + 2)
 
 
