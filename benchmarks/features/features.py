@@ -16,8 +16,8 @@
 It takes about nine minutes, and needs Linux, Go, npm and Maven. Each side has one server. A row has a small
 input, and a large one of ten times the size. The four take turns, and every result is checked. A ratio is our
 time divided by the peer's, as the median of the rounds, and pairs of figures are "ours / the peer's". Growth
-is our time for the large input divided by that for the small one, and is marked if it is above 13. A server's
-CPU time leaves out its child processes, in which a node runs Lua and Valkey writes an RDB file.
+is the time for the large input divided by that for the small one, and ours is marked if it is above 13. A
+server's CPU time leaves out its child processes, in which a node runs Lua and Valkey writes an RDB file.
 """
 
 from __future__ import annotations
@@ -91,13 +91,18 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", default=["*"], help="names of rows, with * as a wildcard")
     parser.add_argument("--rounds", type=int, default=5, help="rows with long calls take about half as many")
     parser.add_argument("--seconds", type=float, default=0.02, help="of each turn")
+    parser.add_argument("--scale", type=int, default=1, help="multiplies the inputs of rows with long calls")
     parser.add_argument("--save", type=Path, help="write the results to this CSV file")
     parser.add_argument("--load", type=Path, help="print saved results instead of measuring")
     parser.add_argument("--before", type=Path, help="saved results to compare with")
     options = parser.parse_args()
     before = table.load(options.before) if options.before else []
     chosen = {
-        name: [row for row in INTERFACES[name].rows if any(fnmatchcase(row.name, p) for p in options.only)]
+        name: [
+            row.scaled(options.scale)
+            for row in INTERFACES[name].rows
+            if any(fnmatchcase(row.name, pattern) for pattern in options.only)
+        ]
         for name in options.interfaces
     }
     if not any(chosen.values()):

@@ -90,6 +90,11 @@ class Row(NamedTuple):
     def items_at(self, size: int) -> int:
         return {ALL: size, HALF: size // 2}.get(self.items, self.items)
 
+    def scaled(self, factor: int) -> Row:
+        """Returns the row with so many times the input, if its calls are long."""
+        size = self.size
+        return self._replace(size=size._replace(small=size.small * factor)) if size.is_bulk else self
+
 
 def once(*fields: Any, **named: Any) -> Row:
     return Row(*fields, **named, is_repeatable=False)

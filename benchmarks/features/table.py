@@ -66,9 +66,8 @@ def print_results(results: Sequence[Result], before: Sequence[Result] = ()) -> N
     """Prints the rows worst first, and a summary. Ratios are preceded by those `before`, if there are any."""
     earlier = {each[:2]: each for each in before}
     sizes = [f"{size}: {column}" for size in ("small", "large") for column in ("ratio", "time", "server CPU")]
-    print_header(
-        "Our time divided by the peer's", "interface", "row", "peer", "small input", *sizes, "growth"
-    )
+    heads = "interface", "row", "peer", "small input", *sizes, "the peer's growth", "growth"
+    print_header("Our time divided by the peer's", *heads)
     for each in sorted(results, key=lambda each: -each.worst):
         small, large, growth = (
             change(getattr(each, name), getattr(earlier.get(each[:2]), name, None))
@@ -86,6 +85,7 @@ def print_results(results: Sequence[Result], before: Sequence[Result] = ()) -> N
                 pair(each.ours_large, each.theirs_large),
                 pair(each.our_cpu_large, each.their_cpu_large),
             ),
+            figure(each.theirs_large / each.theirs_small),
             growth + " (!)" * (each.growth > MOST_GROWTH),
         )
     columns = "geometric mean", "median", "worst", "the worst row", f"growth above {MOST_GROWTH}"

@@ -57,6 +57,12 @@ def test_a_call_that_misses_or_changes_nothing_does_not_count(name: str, result:
     assert not python.has_worked(result, row.items_at(row.size.small))
 
 
+def test_only_the_inputs_of_long_calls_are_scaled():
+    rows = named("get_many; get_many, large")
+
+    assert [row.scaled(6).size.small for row in rows] == [100, 30_000]
+
+
 def result(name, *microseconds):
     """Takes our time and the peer's for the small input, and then those for the large one."""
     return measure.result("python", *named(name), *([Turn(1e6 / each, 0, 1)] for each in microseconds))
@@ -78,6 +84,7 @@ def test_rows_come_worst_first_and_steep_growth_is_marked(capsys):
         ("set", "4.0", "1.0", "12"),
         ("get", "2.0", "2.0", "1.0"),
     ]
+    assert [row[-2] for row in rows] == ["1.0", "48", "1.0"]
     assert small == ["python", "small", "3", "2.0", "2.0", "4.0", "set"]
     assert large == ["python", "large", "3", "3.0", "2.0", "14", "scan", "1"]
 
