@@ -27,7 +27,9 @@ def checked_key(key: object) -> str:
 def distinct(keys: Iterable[str]) -> list[str]:
     """Returns the keys without duplicates, in their order. Raises TypeError for a single str."""
     check_iterable("keys", keys)
-    return list(dict.fromkeys(keys))
+    given = list(keys)
+    # Duplicates are rare, and a set is faster to fill than a dict.
+    return given if len(set(given)) == len(given) else list(dict.fromkeys(given))
 
 
 def valid_keys(keys: Iterable[str], refused: dict[str, Any]) -> list[str]:
