@@ -12,8 +12,9 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import partial, reduce
 from math import inf
+from operator import ior
 from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from cacheservice.client.batching.abandoned import UnansweredWrite
@@ -94,6 +95,8 @@ OUTCOMES = {
 }
 _MISSING = object()
 _NO_COPIES = nullcontext()
+Chunk = tuple[list[str], Callable[[], Awaitable[dict[str, Any]]]]
+"""Some keys of a call, and the work that returns their results."""
 MAX_KEYS_IN_FLIGHT = 20_000
 """Maximum number of keys of one call that are in flight at a time."""
 EXPORT_SECONDS = 10.0
@@ -382,8 +385,8 @@ class Commands(ABC, Generic[Value]):
             check_mapping("values", values, "keys to values")
             span.set_key_count(len(values))
             errors: ErrorsByKey = {}
-            contents: dict[str, bytes] = {}
             if return_errors:
+                contents: dict[str, bytes] = {}
                 for key in valid_keys(values, errors):
                     try:
                         contents[key] = self._values.encode(key, values[key])
@@ -392,12 +395,17 @@ class Commands(ABC, Generic[Value]):
                     except TypeError as error:
                         raise_if_interrupted(error)
                         errors[key] = InvalidArgument(str(error), field="value", bound="bytes")
+                keys, data = list(contents), list(contents.values())
             else:
                 keys = checked_keys(values)
-                contents = dict(zip(keys, self._values.encode_all(keys, values.values()), strict=True))
+                if len(keys) != len(values):  # As in a multidict. Keys would get the values of others.
+                    raise InvalidArgument.of("values", "one value for each key", "a key with several")
+                data = self._values.encode_all(keys, values.values())
             ttl_ms = checked_ttl("ttl", ttl)
-            written = await self._command(lambda cache: cache._write_many(contents, ttl_ms, errors))
-            return written | errors if return_errors else _raise_first(errors)
+            written = await self._command(
+                lambda cache: cache._write_many(keys, data, ttl_ms, errors, with_results=return_errors)
+            )
+            return _joined([*written, errors]) if return_errors else _raise_first(errors)
 
     @overload
     async def delete_many(self, keys: Iterable[str], *, return_errors: Literal[False] = False) -> int: ...
@@ -417,40 +425,35 @@ class Commands(ABC, Generic[Value]):
             span.set_key_count(len(unique_keys) + len(errors))
             router = self._router()
             deadlines = router.deadlines()
+            chunks: list[Chunk] = [
+                (part, partial(router.remove_many, part, deadlines))
+                for part in parts(unique_keys, MAX_KEYS_IN_FLIGHT)
+            ]
             with self._writing(unique_keys):
-                removed = await self._run_in_chunks(
-                    parts(unique_keys, MAX_KEYS_IN_FLIGHT),
-                    lambda part: router.remove_many(part, deadlines),
-                    deadlines,
-                    errors,
-                )
+                removed = await self._run_in_chunks(chunks, deadlines, errors)
             if return_errors:
-                return removed | errors
+                return _joined([*removed, errors])
             _raise_first(errors)
-            return sum(removed.values())
+            return sum(sum(part.values()) for part in removed)
 
     async def _run_in_chunks(
-        self,
-        chunks: list[list[str]],
-        work: Callable[[list[str]], Awaitable[dict[str, Any]]],
-        deadlines: Deadlines,
-        errors: ErrorsByKey,
-    ) -> dict[str, Any]:
-        """Calls `work` for each chunk of keys until the deadline.
+        self, chunks: list[Chunk], deadlines: Deadlines, errors: ErrorsByKey
+    ) -> list[dict[str, Any]]:
+        """Does the work of each chunk until the deadline.
 
-        Returns the results, and adds failures to `errors`.
+        Returns the results of each, and adds failures to `errors`.
         """
-        results: dict[str, Any] = {}
+        results: list[dict[str, Any]] = []
         late: CacheServiceError | None = None
-        for part in chunks:
+        for part, work in chunks:
             if self.nodes.time() >= deadlines[0]:
                 late = late or DeadlineExceeded("the timeout passed before these keys were sent")
                 errors |= dict.fromkeys(part, late)
                 continue
             try:
-                results |= await work(part)
+                results.append(await work())
             except CacheServiceError as error:
-                results |= error.found
+                results.append(error.found)
                 errors |= error.failed or dict.fromkeys(part, error)
                 late = error if self.nodes.time() >= deadlines[0] else late
         return results
@@ -634,28 +637,32 @@ class Commands(ABC, Generic[Value]):
         return found
 
     async def _write_many(
-        self, contents: dict[str, bytes], ttl_ms: int, errors: ErrorsByKey
-    ) -> dict[str, Any]:
-        """Returns the SetResults, and adds failures to `errors`."""
+        self, keys: list[str], data: list[bytes], ttl_ms: int, errors: ErrorsByKey, *, with_results: bool
+    ) -> list[dict[str, SetResult]]:
+        """Adds failures to `errors`. Returns the results of each chunk, but all only `with_results`."""
         router = self._router()
         deadlines = router.deadlines()
 
-        async def write(part: list[str]) -> dict[str, SetResult]:
-            data = list(contents.values()) if len(part) == len(contents) else [contents[key] for key in part]
-            if len(data[0]) <= MAX_ON_STREAM:
-                return await router.write_many(part, data, ttl_ms, deadlines)
-            request = driver_pb2.SetRequest(key=part[0], value=data[0], ttl_seconds=ttl_ms / 1_000)
-            extra_seconds = deadlines[0] - self.nodes.time() - self._timeout
-            return {part[0]: await self._execute(SetRpc(request, len(data[0])), extra_seconds)}
+        async def write(part: list[str], values: list[bytes]) -> dict[str, SetResult]:
+            written = await router.write_many(part, values, ttl_ms, deadlines)
+            return written if with_results else {}  # The garbage collector would visit each again and again.
 
-        batched, oversized = list(contents), []
-        if max(map(len, contents.values()), default=0) > MAX_ON_STREAM:
-            oversized = [key for key in batched if len(contents[key]) > MAX_ON_STREAM]
-            batched = [key for key in batched if len(contents[key]) <= MAX_ON_STREAM]
-        with self._writing(contents):
-            return await self._run_in_chunks(
-                [*parts(batched, MAX_KEYS_IN_FLIGHT), *parts(oversized, 1)], write, deadlines, errors
-            )
+        async def write_alone(key: str, value: bytes) -> dict[str, SetResult]:
+            request = driver_pb2.SetRequest(key=key, value=value, ttl_seconds=ttl_ms / 1_000)
+            extra_seconds = deadlines[0] - self.nodes.time() - self._timeout
+            return {key: await self._execute(SetRpc(request, len(value)), extra_seconds)}
+
+        batched, oversized = keys, []
+        if max(map(len, data), default=0) > MAX_ON_STREAM:
+            rows = list(zip(keys, data, strict=True))
+            oversized = [(key, value) for key, value in rows if len(value) > MAX_ON_STREAM]
+            batched = [key for key, value in rows if len(value) <= MAX_ON_STREAM]
+            data = [value for value in data if len(value) <= MAX_ON_STREAM]
+        batches = zip(parts(batched, MAX_KEYS_IN_FLIGHT), parts(data, MAX_KEYS_IN_FLIGHT), strict=True)
+        chunks: list[Chunk] = [(part, partial(write, part, values)) for part, values in batches]
+        chunks += [([key], partial(write_alone, key, value)) for key, value in oversized]
+        with self._writing(keys):
+            return await self._run_in_chunks(chunks, deadlines, errors)
 
     async def _publish(self, request: topics_pb2.PublishRequest) -> int:
         def send(node: NodeStubs, timeout: float) -> Awaitable[topics_pb2.PublishResponse]:
@@ -918,6 +925,10 @@ async def delete_outdated(cache: Commands[Any], keys: list[str]) -> None:
 def parts(items: list[Item], size: int) -> list[list[Item]]:
     """Cuts the list into parts of at most `size` elements."""
     return [items[start : start + size] for start in range(0, len(items), size)]
+
+
+def _joined(results: list[dict[str, Any]]) -> dict[str, Any]:
+    return reduce(ior, results, {})
 
 
 def _raise_first(errors: ErrorsByKey) -> None:

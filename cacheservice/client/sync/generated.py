@@ -60,6 +60,7 @@ from cacheservice.client.commands import (
     ErrorsByKey,
     ReadPreference,
     T,
+    _joined,
     _lookup,
     _raise_first,
 )
@@ -288,8 +289,8 @@ class SyncCommands(ABC, Generic[Value]):
             check_mapping("values", values, "keys to values")
             span.set_key_count(len(values))
             errors: ErrorsByKey = {}
-            contents: dict[str, bytes] = {}
             if return_errors:
+                contents: dict[str, bytes] = {}
                 for key in valid_keys(values, errors):
                     try:
                         contents[key] = self._values.encode(key, values[key])
@@ -298,12 +299,17 @@ class SyncCommands(ABC, Generic[Value]):
                     except TypeError as error:
                         raise_if_interrupted(error)
                         errors[key] = InvalidArgument(str(error), field="value", bound="bytes")
+                keys, data = (list(contents), list(contents.values()))
             else:
                 keys = checked_keys(values)
-                contents = dict(zip(keys, self._values.encode_all(keys, values.values()), strict=True))
+                if len(keys) != len(values):
+                    raise InvalidArgument.of("values", "one value for each key", "a key with several")
+                data = self._values.encode_all(keys, values.values())
             ttl_ms = checked_ttl("ttl", ttl)
-            written = self._command(lambda cache: cache._write_many(contents, ttl_ms, errors))
-            return written | errors if return_errors else _raise_first(errors)
+            written = self._command(
+                lambda cache: cache._write_many(keys, data, ttl_ms, errors, with_results=return_errors)
+            )
+            return _joined([*written, errors]) if return_errors else _raise_first(errors)
 
     @overload
     def delete_many(self, keys: Iterable[str], *, return_errors: Literal[False] = False) -> int: ...
