@@ -159,8 +159,8 @@ def story(seed: int, called: str, paused: str, seconds: float, *, is_noeviction:
 @pytest.mark.parametrize("called", ["other", "primary", "replica"])
 def test_no_job_is_lost_when_a_node_pauses(called: str, paused: str, seconds: int, seed: int) -> None:
     errors = story(seed, called, paused, seconds).errors
-    # The lack of a record proves nothing after a minute, or on a replica whose messages were reordered.
-    if seconds < 60 and paused != "primary":
+    # The lack of a record proves nothing after a minute.
+    if seconds < 60:
         assert not [each for each in errors if isinstance(each, OutcomeUnknown)]
 
 
