@@ -13,7 +13,7 @@
     redis       the Redis port, under redis-py and valkey-benchmark
     cli         the command line, beside valkey-cli
 
-It takes about nine minutes, and needs Linux, Go, npm and Maven. Each side has one server. A row has a small
+It takes 9 to 15 minutes, and needs Linux, Go, npm and Maven. Each side has one server. A row has a small
 input, and a large one of ten times the size. The four take turns, and every result is checked. A ratio is our
 time divided by the peer's, as the median of the rounds, and pairs of figures are "ours / the peer's". Growth
 is the time for the large input divided by that for the small one, and ours is marked if it is above 13. A
