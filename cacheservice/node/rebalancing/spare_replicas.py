@@ -80,8 +80,19 @@ class SpareReplicas:
     def are_any_refused(self) -> bool:
         return len(self._running_out) > 0
 
-    def make_room(self, key: str, size: int) -> None:
-        """Drops spare replicas, if there are enough of them, until an entry of about `size` bytes fits."""
+    def make_room_for_batch(self, keys: list[str], size: int) -> None:
+        """Makes room for `size` bytes in each partition that has some of the keys, with one attempt each."""
+        by_partition: dict[str, list[str]] = {}
+        for key in keys:
+            by_partition.setdefault(self._shard.store.part_of(key), []).append(key)
+        for own in by_partition.values():
+            self.make_room(own[0], size, len(own))
+
+    def make_room(self, key: str, size: int, count: int = 1) -> None:
+        """Drops spare replicas, if there are enough of them, until about `size` bytes fit.
+
+        They are those of `count` entries in the key's partition.
+        """
         store = self._shard.store
         namespace = store.part_of(key)
         part = store.parts[namespace]
@@ -89,7 +100,7 @@ class SpareReplicas:
             return
         pause = self._pauses.get(namespace, 0) - size // BYTES_PER_ENTRY
         if pause > 0:
-            self._pauses[namespace] = pause - 1
+            self._pauses[namespace] = pause - count
             return
         scanned = found = idle = 0
         for _ in range(MAX_SEGMENTS + size // BYTES_PER_SEGMENT):

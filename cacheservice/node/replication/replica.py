@@ -102,9 +102,8 @@ class Replica:
                     self.fallback_keys.add(key)
             if ownership.configuration.is_moving and not ownership.configuration.is_partial:
                 # Otherwise these writes would evict the entries that this node is about to serve.
-                size = 2 * bytes_in(changes)
-                for key in keys:
-                    self._make_room(key, size, is_hot=True)
+                deserving = [key for key in keys if self._deserves_room(key, is_hot=True)]
+                self._spare_replicas.make_room_for_batch(deserving, 2 * bytes_in(changes))
         if self._replicator.forked.is_listing:
             self._replicator.forked.received(changes)
         if self._replicator.given_up.is_listing:
@@ -357,9 +356,12 @@ class Replica:
         return revisions
 
     def _make_room(self, key: str, size: int, *, is_hot: bool) -> None:
-        """Drops spare replicas to fit an entry that is hot, or of which this node will be the primary."""
-        if (is_hot and self._shard.part(key).evicts) or self._is_next_primary(key):
+        if self._deserves_room(key, is_hot=is_hot):
             self._spare_replicas.make_room(key, size)
+
+    def _deserves_room(self, key: str, *, is_hot: bool) -> bool:
+        """Whether spare replicas go for the entry: it is hot, or this node will be its primary."""
+        return (is_hot and self._shard.part(key).evicts) or self._is_next_primary(key)
 
     def _may_displace(self, key: str) -> bool:
         """Whether an entry may evict colder ones: a handoff brings the copy that will be read."""
