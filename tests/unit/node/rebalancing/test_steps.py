@@ -13,6 +13,7 @@ from cacheservice.node.cluster.configuration import AbsentNode, RebalancingDelay
 from cacheservice.node.node import Node
 from cacheservice.node.operations import Set
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, MESSAGE_WEIGHT, batches
+from cacheservice.node.rebalancing.spare_replicas import MAX_SEGMENTS
 from cacheservice.node.shard import writing
 from cacheservice.store import Entry
 from cacheservice.util.steps import KEYS_PER_STEP
@@ -64,6 +65,26 @@ async def test_the_rest_of_a_batch_is_refused_in_another_term() -> None:
     with pytest.raises(NotReady):
         await batch
     assert len(node.shard.store) == KEYS_PER_STEP
+
+
+@pytest.mark.parametrize("has_spare", [False, True])
+async def test_a_full_replica_searches_for_room_once_for_a_batch(has_spare, monkeypatch):
+    node = (await Cluster(max_bytes=1_000_000).start("n1", "n2")).nodes["n1"]
+    writing.apply_plain(node.shard, [Set(f"old{number}", bytes(1_000)) for number in range(1_000)])
+    held, evictions, asked = len(node.shard.store), node.shard.store.stats.evictions, []
+    monkeypatch.setattr(node._spare_replicas, "_is_spare", lambda key: asked.append(key) or has_spare)
+    node.ownership.configuration = replace(node.ownership.configuration, is_moving=True)
+    node.ownership.is_stable = False
+    changes = [
+        Change.of(f"new{number}", Entry(bytes(2_000), node.shard.next_version(), node.now_ms()))
+        for number in range(150)
+    ]
+
+    versions = node.replica.apply_replicated(changes, "n2", node.ownership.term, TIMEOUT_MS)
+
+    assert versions == [change.version for change in changes]
+    assert 0 < len(asked) <= MAX_SEGMENTS * held
+    assert (node.shard.store.stats.evictions == evictions) == has_spare
 
 
 async def test_a_restarted_node_keeps_its_entries_by_the_reserved_ring() -> None:
