@@ -261,8 +261,8 @@ def drain(
 ) -> None:
     """Make one node hand its entries over and leave the cluster.
 
-    Its process keeps running until it is stopped. The exit code is 1 if there was not enough time for all
-    entries.
+    Its process keeps running until it is stopped. The exit code is 1 if some entries were left behind, for
+    lack of time, or of room on the other nodes.
     """
     addresses = split_targets(target)
     if len(addresses) != 1:
