@@ -80,9 +80,11 @@ class RowLog:
     def time(self, position: i64) -> int:
         return self._rows[position * _FIELDS + _TIME]
 
-    def names(self) -> list[str]:
-        """Returns all names, the oldest first."""
-        return [name for name in self._names if name is not None]
+    def append_names_to(self, names: list[str]) -> None:
+        """Appends all names, the oldest first. Returning a list would double the time of a long listing."""
+        for name in self._names:
+            if name is not None:
+                names.append(name)  # noqa: PERF401
 
     def versions(self) -> list[tuple[int, str, int]]:
         """Returns the serial number, name and version of each row, the oldest first."""
@@ -136,7 +138,7 @@ class RowLog:
         old, end, rows = self._rows, len(self._names) * _FIELDS, vec[i64]([0] * (capacity * _FIELDS))
         del self._names[: self._first]  # Unlike a copy, this does not load the strings.
         if len(self._names) > self.count:
-            self._names = [*self.names()]
+            self._names = [name for name in self._names if name is not None]
         self._rows, self._index, self._mask = rows, vec[i32]([0] * cells), cells - 1
         position: i64 = 0
         for row in range(self._first * _FIELDS, i64(end), _FIELDS):

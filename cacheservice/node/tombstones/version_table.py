@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import heappop, heappush, heapreplace
+from operator import itemgetter
 from typing import Final
 
 from mypy_extensions import i64
@@ -151,11 +152,14 @@ class VersionTable:
 
     def names(self) -> list[str]:
         """Returns all names, in no particular order."""
-        return [name for part in self._parts() for name in part.names()]
+        names: list[str] = []
+        for part in self._parts():
+            part.append_names_to(names)
+        return names
 
     def versions(self) -> list[tuple[str, int]]:
         """Returns all names with their versions, the oldest first."""
-        rows = sorted([row for part in self._parts() for row in part.versions()])
+        rows = sorted([row for part in self._parts() for row in part.versions()], key=itemgetter(0))
         return [(name, version) for _, name, version in rows]
 
     def expire(self, now: int) -> bool:
