@@ -639,7 +639,7 @@ class Commands(ABC, Generic[Value]):
     async def _write_many(
         self, keys: list[str], data: list[bytes], ttl_ms: int, errors: ErrorsByKey, *, with_results: bool
     ) -> list[dict[str, SetResult]]:
-        """Adds failures to `errors`. Returns the results of each chunk, but all only `with_results`."""
+        """Returns the results by chunk, which are complete only `with_results`. Adds failures to `errors`."""
         router = self._router()
         deadlines = router.deadlines()
 
