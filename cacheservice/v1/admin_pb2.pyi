@@ -913,6 +913,7 @@ class NamespaceUsage(_message.Message):
     VERIFIED_FIELD_NUMBER: _builtins.int
     LOCAL_HITS_FIELD_NUMBER: _builtins.int
     NEAR_CACHE_GAIN_FIELD_NUMBER: _builtins.int
+    UNCACHED_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace; empty for keys without one."""
     entries: _builtins.int
@@ -947,6 +948,10 @@ class NamespaceUsage(_message.Message):
     def verified(self) -> Global___VerifiedHits:
         """The results of verification; absent if no hit was verified."""
 
+    @_builtins.property
+    def uncached(self) -> _containers.RepeatedCompositeFieldContainer[Global___UncachedCount]:
+        """The calls that clients have reported to this node, by reason, without reasons that have none."""
+
     def __init__(
         self,
         *,
@@ -962,14 +967,43 @@ class NamespaceUsage(_message.Message):
         verified: Global___VerifiedHits | None = ...,
         local_hits: _builtins.int = ...,
         near_cache_gain: _builtins.float = ...,
+        uncached: _abc.Iterable[Global___UncachedCount] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expired", b"expired", "verified", b"verified"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "expired", b"expired", "hits", b"hits", "local_hits", b"local_hits", "miss_causes", b"miss_causes", "misses", b"misses", "namespace", b"namespace", "near_cache_gain", b"near_cache_gain", "saved_bytes", b"saved_bytes", "saved_seconds", b"saved_seconds", "verified", b"verified"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "entries", b"entries", "expired", b"expired", "hits", b"hits", "local_hits", b"local_hits", "miss_causes", b"miss_causes", "misses", b"misses", "namespace", b"namespace", "near_cache_gain", b"near_cache_gain", "saved_bytes", b"saved_bytes", "saved_seconds", b"saved_seconds", "uncached", b"uncached", "verified", b"verified"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NamespaceUsage: _TypeAlias = NamespaceUsage  # noqa: Y015
+
+@_typing.final
+class UncachedCount(_message.Message):
+    """The calls that ran without the cache, or whose results were not stored, for one reason."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """"transaction", "old_reads", "no_tenant", "other_template", "closure", "unstorable", "lost_lease",
+    "set_became_deletion", "declined" or "unspecified"; see docs/guides/hit-ratio-and-staleness.md.
+    """
+    calls: _builtins.int
+    """Their number."""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        calls: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UncachedCount: _TypeAlias = UncachedCount  # noqa: Y015
 
 @_typing.final
 class MissCount(_message.Message):

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63\x61\x63heservice/v1/explain.proto\x12\x0f\x63\x61\x63heservice.v1\"5\n\x0e\x45xplainRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x16\n\x0ethis_node_only\x18\x02 \x01(\x08\"\xbd\x02\n\x0f\x45xplainResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0e\n\x06owners\x18\x02 \x03(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12:\n\x05rules\x18\x04 \x03(\x0b\x32+.cacheservice.v1.ExplainResponse.RulesEntry\x12.\n\x05\x65ntry\x18\x05 \x01(\x0b\x32\x1f.cacheservice.v1.ExplainedEntry\x12,\n\x04miss\x18\x06 \x01(\x0b\x32\x1e.cacheservice.v1.ExplainedMiss\x12.\n\x05loads\x18\x07 \x01(\x0b\x32\x1f.cacheservice.v1.ExplainedLoads\x1a,\n\nRulesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x91\x01\n\x0e\x45xplainedEntry\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x13\n\x0b\x61ge_seconds\x18\x03 \x01(\x01\x12\x13\n\x0bvalue_bytes\x18\x04 \x01(\x04\x12\x0c\n\x04tags\x18\x05 \x03(\t\x12\x18\n\x0bttl_seconds\x18\x06 \x01(\x01H\x00\x88\x01\x01\x42\x0e\n\x0c_ttl_seconds\"i\n\rExplainedMiss\x12\r\n\x05\x63\x61use\x18\x01 \x01(\t\x12\x18\n\x0bseconds_ago\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12\x0f\n\x07pattern\x18\x03 \x01(\t\x12\x0e\n\x06\x63\x61ller\x18\x04 \x01(\tB\x0e\n\x0c_seconds_ago\"\xc3\x01\n\x0e\x45xplainedLoads\x12\x17\n\x0frunning_seconds\x18\x01 \x03(\x01\x12\x15\n\rlease_expired\x18\x02 \x01(\x08\x12\x1e\n\x11\x65nded_seconds_ago\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\x04\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x16\n\x0epaused_seconds\x18\x06 \x01(\x01\x42\x14\n\x12_ended_seconds_agoJ\x04\x08\x07\x10\x08R\x0b\x62rake_limit2^\n\x0e\x45xplainService\x12L\n\x07\x45xplain\x12\x1f.cacheservice.v1.ExplainRequest\x1a .cacheservice.v1.ExplainResponseB3\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x63\x61\x63heservice/v1/explain.proto\x12\x0f\x63\x61\x63heservice.v1\"5\n\x0e\x45xplainRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x16\n\x0ethis_node_only\x18\x02 \x01(\x08\"\xf3\x02\n\x0f\x45xplainResponse\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0e\n\x06owners\x18\x02 \x03(\t\x12\x11\n\tnamespace\x18\x03 \x01(\t\x12:\n\x05rules\x18\x04 \x03(\x0b\x32+.cacheservice.v1.ExplainResponse.RulesEntry\x12.\n\x05\x65ntry\x18\x05 \x01(\x0b\x32\x1f.cacheservice.v1.ExplainedEntry\x12,\n\x04miss\x18\x06 \x01(\x0b\x32\x1e.cacheservice.v1.ExplainedMiss\x12.\n\x05loads\x18\x07 \x01(\x0b\x32\x1f.cacheservice.v1.ExplainedLoads\x12\x34\n\x08uncached\x18\x08 \x01(\x0b\x32\".cacheservice.v1.ExplainedUncached\x1a,\n\nRulesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"8\n\x11\x45xplainedUncached\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x13\n\x0bseconds_ago\x18\x02 \x01(\x01\"\x91\x01\n\x0e\x45xplainedEntry\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x13\n\x0b\x61ge_seconds\x18\x03 \x01(\x01\x12\x13\n\x0bvalue_bytes\x18\x04 \x01(\x04\x12\x0c\n\x04tags\x18\x05 \x03(\t\x12\x18\n\x0bttl_seconds\x18\x06 \x01(\x01H\x00\x88\x01\x01\x42\x0e\n\x0c_ttl_seconds\"i\n\rExplainedMiss\x12\r\n\x05\x63\x61use\x18\x01 \x01(\t\x12\x18\n\x0bseconds_ago\x18\x02 \x01(\x01H\x00\x88\x01\x01\x12\x0f\n\x07pattern\x18\x03 \x01(\t\x12\x0e\n\x06\x63\x61ller\x18\x04 \x01(\tB\x0e\n\x0c_seconds_ago\"\xc3\x01\n\x0e\x45xplainedLoads\x12\x17\n\x0frunning_seconds\x18\x01 \x03(\x01\x12\x15\n\rlease_expired\x18\x02 \x01(\x08\x12\x1e\n\x11\x65nded_seconds_ago\x18\x03 \x01(\x01H\x00\x88\x01\x01\x12\x10\n\x08\x66\x61ilures\x18\x04 \x01(\x04\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x16\n\x0epaused_seconds\x18\x06 \x01(\x01\x42\x14\n\x12_ended_seconds_agoJ\x04\x08\x07\x10\x08R\x0b\x62rake_limit2^\n\x0e\x45xplainService\x12L\n\x07\x45xplain\x12\x1f.cacheservice.v1.ExplainRequest\x1a .cacheservice.v1.ExplainResponseB3\n\x0f\x63\x61\x63heservice.v1P\x01Z\x1e\x63\x61\x63heservice/v1;cacheservicev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,15 +37,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EXPLAINREQUEST']._serialized_start=50
   _globals['_EXPLAINREQUEST']._serialized_end=103
   _globals['_EXPLAINRESPONSE']._serialized_start=106
-  _globals['_EXPLAINRESPONSE']._serialized_end=423
-  _globals['_EXPLAINRESPONSE_RULESENTRY']._serialized_start=379
-  _globals['_EXPLAINRESPONSE_RULESENTRY']._serialized_end=423
-  _globals['_EXPLAINEDENTRY']._serialized_start=426
-  _globals['_EXPLAINEDENTRY']._serialized_end=571
-  _globals['_EXPLAINEDMISS']._serialized_start=573
-  _globals['_EXPLAINEDMISS']._serialized_end=678
-  _globals['_EXPLAINEDLOADS']._serialized_start=681
-  _globals['_EXPLAINEDLOADS']._serialized_end=876
-  _globals['_EXPLAINSERVICE']._serialized_start=878
-  _globals['_EXPLAINSERVICE']._serialized_end=972
+  _globals['_EXPLAINRESPONSE']._serialized_end=477
+  _globals['_EXPLAINRESPONSE_RULESENTRY']._serialized_start=433
+  _globals['_EXPLAINRESPONSE_RULESENTRY']._serialized_end=477
+  _globals['_EXPLAINEDUNCACHED']._serialized_start=479
+  _globals['_EXPLAINEDUNCACHED']._serialized_end=535
+  _globals['_EXPLAINEDENTRY']._serialized_start=538
+  _globals['_EXPLAINEDENTRY']._serialized_end=683
+  _globals['_EXPLAINEDMISS']._serialized_start=685
+  _globals['_EXPLAINEDMISS']._serialized_end=790
+  _globals['_EXPLAINEDLOADS']._serialized_start=793
+  _globals['_EXPLAINEDLOADS']._serialized_end=988
+  _globals['_EXPLAINSERVICE']._serialized_start=990
+  _globals['_EXPLAINSERVICE']._serialized_end=1084
 # @@protoc_insertion_point(module_scope)

@@ -79,6 +79,7 @@ class ExplainResponse(_message.Message):
     ENTRY_FIELD_NUMBER: _builtins.int
     MISS_FIELD_NUMBER: _builtins.int
     LOADS_FIELD_NUMBER: _builtins.int
+    UNCACHED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node that has answered."""
     namespace: _builtins.str
@@ -105,6 +106,10 @@ class ExplainResponse(_message.Message):
     def loads(self) -> Global___ExplainedLoads:
         """Its loads since it was last written."""
 
+    @_builtins.property
+    def uncached(self) -> Global___ExplainedUncached:
+        """The last call that a client has reported as uncached; absent if none is remembered."""
+
     def __init__(
         self,
         *,
@@ -115,14 +120,41 @@ class ExplainResponse(_message.Message):
         entry: Global___ExplainedEntry | None = ...,
         miss: Global___ExplainedMiss | None = ...,
         loads: Global___ExplainedLoads | None = ...,
+        uncached: Global___ExplainedUncached | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "loads", b"loads", "miss", b"miss"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "loads", b"loads", "miss", b"miss", "uncached", b"uncached"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "loads", b"loads", "miss", b"miss", "namespace", b"namespace", "node_id", b"node_id", "owners", b"owners", "rules", b"rules"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "loads", b"loads", "miss", b"miss", "namespace", b"namespace", "node_id", b"node_id", "owners", b"owners", "rules", b"rules", "uncached", b"uncached"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExplainResponse: _TypeAlias = ExplainResponse  # noqa: Y015
+
+@_typing.final
+class ExplainedUncached(_message.Message):
+    """A call that ran without the cache, or whose result was not stored."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    SECONDS_AGO_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """As in UncachedCount of admin.proto."""
+    seconds_ago: _builtins.float
+    """Seconds since it was reported."""
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        seconds_ago: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "seconds_ago", b"seconds_ago"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExplainedUncached: _TypeAlias = ExplainedUncached  # noqa: Y015
 
 @_typing.final
 class ExplainedEntry(_message.Message):

@@ -85,6 +85,8 @@ class _NotStoredReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NotSt
     """The piece of an upload was accepted. Send the next step."""
     NOT_STORED_REASON_UPLOAD_UNKNOWN: _NotStoredReason.ValueType  # 101
     """The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id."""
+    NOT_STORED_REASON_OLD_READS: _NotStoredReason.ValueType  # 102
+    """The token has an age, in which the key may have changed. The lease has ended."""
 
 class NotStoredReason(_NotStoredReason, metaclass=_NotStoredReasonEnumTypeWrapper):
     """Extends cacheservice.v1.NotStoredReason."""
@@ -98,7 +100,63 @@ NOT_STORED_REASON_STAGED: NotStoredReason.ValueType  # 100
 """The piece of an upload was accepted. Send the next step."""
 NOT_STORED_REASON_UPLOAD_UNKNOWN: NotStoredReason.ValueType  # 101
 """The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id."""
+NOT_STORED_REASON_OLD_READS: NotStoredReason.ValueType  # 102
+"""The token has an age, in which the key may have changed. The lease has ended."""
 Global___NotStoredReason: _TypeAlias = NotStoredReason  # noqa: Y015
+
+class _UncachedReason:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _UncachedReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_UncachedReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    UNCACHED_REASON_UNSPECIFIED: _UncachedReason.ValueType  # 0
+    """Not known."""
+    UNCACHED_REASON_TRANSACTION: _UncachedReason.ValueType  # 1
+    """Its database transaction or session may have had uncommitted changes, and no commit could store the result."""
+    UNCACHED_REASON_OLD_READS: _UncachedReason.ValueType  # 2
+    """Its transaction or session had begun to read before the key last changed."""
+    UNCACHED_REASON_NO_TENANT: _UncachedReason.ValueType  # 3
+    """The client has tenants, and the call had none."""
+    UNCACHED_REASON_OTHER_TEMPLATE: _UncachedReason.ValueType  # 4
+    """Its key also matches another template."""
+    UNCACHED_REASON_CLOSURE: _UncachedReason.ValueType  # 5
+    """The cached function encloses values that its key does not name."""
+    UNCACHED_REASON_UNSTORABLE: _UncachedReason.ValueType  # 6
+    """The result cannot be encoded, is too large, or was refused by a node."""
+    UNCACHED_REASON_LOST_LEASE: _UncachedReason.ValueType  # 7
+    """The lease was void or unknown when the result arrived."""
+    UNCACHED_REASON_SET_BECAME_DELETION: _UncachedReason.ValueType  # 8
+    """A write deleted the key instead of storing its value."""
+    UNCACHED_REASON_DECLINED: _UncachedReason.ValueType  # 9
+    """The application has asked for that, as with a condition on the result. Clients do not log this reason."""
+
+class UncachedReason(_UncachedReason, metaclass=_UncachedReasonEnumTypeWrapper):
+    """Why a call ran without the cache, or its result was not stored. In lowercase, and without the prefix, these names
+    stand in the clients' metrics and in UncachedCount.
+    """
+
+UNCACHED_REASON_UNSPECIFIED: UncachedReason.ValueType  # 0
+"""Not known."""
+UNCACHED_REASON_TRANSACTION: UncachedReason.ValueType  # 1
+"""Its database transaction or session may have had uncommitted changes, and no commit could store the result."""
+UNCACHED_REASON_OLD_READS: UncachedReason.ValueType  # 2
+"""Its transaction or session had begun to read before the key last changed."""
+UNCACHED_REASON_NO_TENANT: UncachedReason.ValueType  # 3
+"""The client has tenants, and the call had none."""
+UNCACHED_REASON_OTHER_TEMPLATE: UncachedReason.ValueType  # 4
+"""Its key also matches another template."""
+UNCACHED_REASON_CLOSURE: UncachedReason.ValueType  # 5
+"""The cached function encloses values that its key does not name."""
+UNCACHED_REASON_UNSTORABLE: UncachedReason.ValueType  # 6
+"""The result cannot be encoded, is too large, or was refused by a node."""
+UNCACHED_REASON_LOST_LEASE: UncachedReason.ValueType  # 7
+"""The lease was void or unknown when the result arrived."""
+UNCACHED_REASON_SET_BECAME_DELETION: UncachedReason.ValueType  # 8
+"""A write deleted the key instead of storing its value."""
+UNCACHED_REASON_DECLINED: UncachedReason.ValueType  # 9
+"""The application has asked for that, as with a condition on the result. Clients do not log this reason."""
+Global___UncachedReason: _TypeAlias = UncachedReason  # noqa: Y015
 
 class _DeleteCause:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -535,7 +593,14 @@ Global___GetResponse: _TypeAlias = GetResponse  # noqa: Y015
 
 @_typing.final
 class SetRequest(_message.Message):
-    """Extends cacheservice.v1.SetRequest."""
+    """Extends cacheservice.v1.SetRequest.
+
+    If a loaded value may have been read before its lease arrived, as in a snapshot, append its age to lease_token: the
+    milliseconds from the earliest such read to that arrival, rounded up, as four bytes, the most significant first. The
+    value is then stored, or passed to waiting callers, only if its key, tags and prefixes have not changed in that time.
+    Otherwise the reason is OLD_READS. A node that knows no ages responds with LEASE_UNKNOWN, and keeps the lease:
+    release it with the plain token. The lease_token of CollectionOptions takes an age too.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -713,6 +778,7 @@ class ReleaseLeaseRequest(_message.Message):
     WAITED_MS_FIELD_NUMBER: _builtins.int
     STILL_LOADING_FIELD_NUMBER: _builtins.int
     PERMIT_MS_FIELD_NUMBER: _builtins.int
+    UNCACHED_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     lease_token: _builtins.bytes
     error: _builtins.str
@@ -734,6 +800,12 @@ class ReleaseLeaseRequest(_message.Message):
     def verification(self) -> Global___Verification:
         """Under a lease with `verify`: what the load has found."""
 
+    @_builtins.property
+    def uncached(self) -> Global___UncachedReport:
+        """Set: the request releases nothing, and has no lease_token. It reports calls for the key that ran without the cache,
+        or whose results were not stored. A node that does not know this field responds with INVALID_ARGUMENT.
+        """
+
     def __init__(
         self,
         *,
@@ -748,14 +820,41 @@ class ReleaseLeaseRequest(_message.Message):
         waited_ms: _builtins.int = ...,
         still_loading: _builtins.bool = ...,
         permit_ms: _builtins.int = ...,
+        uncached: Global___UncachedReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["verification", b"verification"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["uncached", b"uncached", "verification", b"verification"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "error_kind", b"error_kind", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "permit_ms", b"permit_ms", "still_loading", b"still_loading", "tags", b"tags", "too_large", b"too_large", "verification", b"verification", "waited_ms", b"waited_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "error_kind", b"error_kind", "key", b"key", "lease_token", b"lease_token", "not_cacheable", b"not_cacheable", "permit_ms", b"permit_ms", "still_loading", b"still_loading", "tags", b"tags", "too_large", b"too_large", "uncached", b"uncached", "verification", b"verification", "waited_ms", b"waited_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReleaseLeaseRequest: _TypeAlias = ReleaseLeaseRequest  # noqa: Y015
+
+@_typing.final
+class UncachedReport(_message.Message):
+    """Calls for one key that have left nothing in the cache, for statistics and ExplainService."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    reason: Global___UncachedReason.ValueType
+    """Why. A node counts a reason that it does not know as UNSPECIFIED."""
+    calls: _builtins.int
+    """Their number since the client's last report of this key and reason; 0 means 1."""
+    def __init__(
+        self,
+        *,
+        reason: Global___UncachedReason.ValueType = ...,
+        calls: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UncachedReport: _TypeAlias = UncachedReport  # noqa: Y015
 
 @_typing.final
 class Verification(_message.Message):
