@@ -74,7 +74,6 @@ type CacheServiceClient interface {
 	//   - The row exists: Set, with `value` and ttl_seconds.
 	//   - It does not exist: Set, with `absent` and ttl_seconds.
 	//   - The query has failed: ReleaseLease, with `error` and `error_kind`. Use its `fallback`, if it has one.
-	//
 	// Make that call with a deadline of its own, even if your own caller has left.
 	// Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
 	// Whoever changes the row calls Delete after the commit.
@@ -85,7 +84,6 @@ type CacheServiceClient interface {
 	//   - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
 	//   - DEADLINE_EXCEEDED: another caller may still be loading.
 	//   - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.
-	//
 	// Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
 	// Needs the rights `read` and `write`.
 	GetOrLease(ctx context.Context, in *GetOrLeaseRequest, opts ...grpc.CallOption) (*GetOrLeaseResponse, error)
@@ -317,7 +315,6 @@ type CacheServiceServer interface {
 	//   - The row exists: Set, with `value` and ttl_seconds.
 	//   - It does not exist: Set, with `absent` and ttl_seconds.
 	//   - The query has failed: ReleaseLease, with `error` and `error_kind`. Use its `fallback`, if it has one.
-	//
 	// Make that call with a deadline of its own, even if your own caller has left.
 	// Use what you have loaded even if Set fails or stores nothing, and never repeat that Set without the token.
 	// Whoever changes the row calls Delete after the commit.
@@ -328,7 +325,6 @@ type CacheServiceServer interface {
 	//   - ABORTED: the key's loads keep failing (reason LOAD_FAILED), or too many are running (ORIGIN_BUSY).
 	//   - DEADLINE_EXCEEDED: another caller may still be loading.
 	//   - RESOURCE_EXHAUSTED: the node is overloaded, or too many callers wait.
-	//
 	// Retry UNAVAILABLE on another node. Do not hedge: the discarded response may have the token.
 	// Needs the rights `read` and `write`.
 	GetOrLease(context.Context, *GetOrLeaseRequest) (*GetOrLeaseResponse, error)

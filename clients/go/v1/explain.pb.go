@@ -96,7 +96,9 @@ type ExplainResponse struct {
 	// Why a read would miss; absent if it would not.
 	Miss *ExplainedMiss `protobuf:"bytes,6,opt,name=miss,proto3" json:"miss,omitempty"`
 	// Its loads since it was last written.
-	Loads         *ExplainedLoads `protobuf:"bytes,7,opt,name=loads,proto3" json:"loads,omitempty"`
+	Loads *ExplainedLoads `protobuf:"bytes,7,opt,name=loads,proto3" json:"loads,omitempty"`
+	// The last call that a client has reported as uncached; absent if none is remembered.
+	Uncached      *ExplainedUncached `protobuf:"bytes,8,opt,name=uncached,proto3" json:"uncached,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -180,6 +182,68 @@ func (x *ExplainResponse) GetLoads() *ExplainedLoads {
 	return nil
 }
 
+func (x *ExplainResponse) GetUncached() *ExplainedUncached {
+	if x != nil {
+		return x.Uncached
+	}
+	return nil
+}
+
+// A call that ran without the cache, or whose result was not stored.
+type ExplainedUncached struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As in UncachedCount of admin.proto.
+	Reason string `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
+	// Seconds since it was reported.
+	SecondsAgo    float64 `protobuf:"fixed64,2,opt,name=seconds_ago,json=secondsAgo,proto3" json:"seconds_ago,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainedUncached) Reset() {
+	*x = ExplainedUncached{}
+	mi := &file_cacheservice_v1_explain_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainedUncached) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainedUncached) ProtoMessage() {}
+
+func (x *ExplainedUncached) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_v1_explain_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainedUncached.ProtoReflect.Descriptor instead.
+func (*ExplainedUncached) Descriptor() ([]byte, []int) {
+	return file_cacheservice_v1_explain_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ExplainedUncached) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *ExplainedUncached) GetSecondsAgo() float64 {
+	if x != nil {
+		return x.SecondsAgo
+	}
+	return 0
+}
+
 // An entry without its value.
 type ExplainedEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -201,7 +265,7 @@ type ExplainedEntry struct {
 
 func (x *ExplainedEntry) Reset() {
 	*x = ExplainedEntry{}
-	mi := &file_cacheservice_v1_explain_proto_msgTypes[2]
+	mi := &file_cacheservice_v1_explain_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -213,7 +277,7 @@ func (x *ExplainedEntry) String() string {
 func (*ExplainedEntry) ProtoMessage() {}
 
 func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_explain_proto_msgTypes[2]
+	mi := &file_cacheservice_v1_explain_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -226,7 +290,7 @@ func (x *ExplainedEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedEntry.ProtoReflect.Descriptor instead.
 func (*ExplainedEntry) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_explain_proto_rawDescGZIP(), []int{2}
+	return file_cacheservice_v1_explain_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ExplainedEntry) GetKind() string {
@@ -288,7 +352,7 @@ type ExplainedMiss struct {
 
 func (x *ExplainedMiss) Reset() {
 	*x = ExplainedMiss{}
-	mi := &file_cacheservice_v1_explain_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_explain_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -300,7 +364,7 @@ func (x *ExplainedMiss) String() string {
 func (*ExplainedMiss) ProtoMessage() {}
 
 func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_explain_proto_msgTypes[3]
+	mi := &file_cacheservice_v1_explain_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -313,7 +377,7 @@ func (x *ExplainedMiss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedMiss.ProtoReflect.Descriptor instead.
 func (*ExplainedMiss) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_explain_proto_rawDescGZIP(), []int{3}
+	return file_cacheservice_v1_explain_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ExplainedMiss) GetCause() string {
@@ -365,7 +429,7 @@ type ExplainedLoads struct {
 
 func (x *ExplainedLoads) Reset() {
 	*x = ExplainedLoads{}
-	mi := &file_cacheservice_v1_explain_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_explain_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -377,7 +441,7 @@ func (x *ExplainedLoads) String() string {
 func (*ExplainedLoads) ProtoMessage() {}
 
 func (x *ExplainedLoads) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_v1_explain_proto_msgTypes[4]
+	mi := &file_cacheservice_v1_explain_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -390,7 +454,7 @@ func (x *ExplainedLoads) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedLoads.ProtoReflect.Descriptor instead.
 func (*ExplainedLoads) Descriptor() ([]byte, []int) {
-	return file_cacheservice_v1_explain_proto_rawDescGZIP(), []int{4}
+	return file_cacheservice_v1_explain_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ExplainedLoads) GetRunningSeconds() []float64 {
@@ -442,7 +506,7 @@ const file_cacheservice_v1_explain_proto_rawDesc = "" +
 	"\x1dcacheservice/v1/explain.proto\x12\x0fcacheservice.v1\"H\n" +
 	"\x0eExplainRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12$\n" +
-	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\xff\x02\n" +
+	"\x0ethis_node_only\x18\x02 \x01(\bR\fthisNodeOnly\"\xbf\x03\n" +
 	"\x0fExplainResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06owners\x18\x02 \x03(\tR\x06owners\x12\x1c\n" +
@@ -450,11 +514,16 @@ const file_cacheservice_v1_explain_proto_rawDesc = "" +
 	"\x05rules\x18\x04 \x03(\v2+.cacheservice.v1.ExplainResponse.RulesEntryR\x05rules\x125\n" +
 	"\x05entry\x18\x05 \x01(\v2\x1f.cacheservice.v1.ExplainedEntryR\x05entry\x122\n" +
 	"\x04miss\x18\x06 \x01(\v2\x1e.cacheservice.v1.ExplainedMissR\x04miss\x125\n" +
-	"\x05loads\x18\a \x01(\v2\x1f.cacheservice.v1.ExplainedLoadsR\x05loads\x1a8\n" +
+	"\x05loads\x18\a \x01(\v2\x1f.cacheservice.v1.ExplainedLoadsR\x05loads\x12>\n" +
+	"\buncached\x18\b \x01(\v2\".cacheservice.v1.ExplainedUncachedR\buncached\x1a8\n" +
 	"\n" +
 	"RulesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xca\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"L\n" +
+	"\x11ExplainedUncached\x12\x16\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x1f\n" +
+	"\vseconds_ago\x18\x02 \x01(\x01R\n" +
+	"secondsAgo\"\xca\x01\n" +
 	"\x0eExplainedEntry\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1f\n" +
@@ -497,27 +566,29 @@ func file_cacheservice_v1_explain_proto_rawDescGZIP() []byte {
 	return file_cacheservice_v1_explain_proto_rawDescData
 }
 
-var file_cacheservice_v1_explain_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_cacheservice_v1_explain_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_cacheservice_v1_explain_proto_goTypes = []any{
-	(*ExplainRequest)(nil),  // 0: cacheservice.v1.ExplainRequest
-	(*ExplainResponse)(nil), // 1: cacheservice.v1.ExplainResponse
-	(*ExplainedEntry)(nil),  // 2: cacheservice.v1.ExplainedEntry
-	(*ExplainedMiss)(nil),   // 3: cacheservice.v1.ExplainedMiss
-	(*ExplainedLoads)(nil),  // 4: cacheservice.v1.ExplainedLoads
-	nil,                     // 5: cacheservice.v1.ExplainResponse.RulesEntry
+	(*ExplainRequest)(nil),    // 0: cacheservice.v1.ExplainRequest
+	(*ExplainResponse)(nil),   // 1: cacheservice.v1.ExplainResponse
+	(*ExplainedUncached)(nil), // 2: cacheservice.v1.ExplainedUncached
+	(*ExplainedEntry)(nil),    // 3: cacheservice.v1.ExplainedEntry
+	(*ExplainedMiss)(nil),     // 4: cacheservice.v1.ExplainedMiss
+	(*ExplainedLoads)(nil),    // 5: cacheservice.v1.ExplainedLoads
+	nil,                       // 6: cacheservice.v1.ExplainResponse.RulesEntry
 }
 var file_cacheservice_v1_explain_proto_depIdxs = []int32{
-	5, // 0: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
-	2, // 1: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
-	3, // 2: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
-	4, // 3: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
-	0, // 4: cacheservice.v1.ExplainService.Explain:input_type -> cacheservice.v1.ExplainRequest
-	1, // 5: cacheservice.v1.ExplainService.Explain:output_type -> cacheservice.v1.ExplainResponse
-	5, // [5:6] is the sub-list for method output_type
-	4, // [4:5] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	6, // 0: cacheservice.v1.ExplainResponse.rules:type_name -> cacheservice.v1.ExplainResponse.RulesEntry
+	3, // 1: cacheservice.v1.ExplainResponse.entry:type_name -> cacheservice.v1.ExplainedEntry
+	4, // 2: cacheservice.v1.ExplainResponse.miss:type_name -> cacheservice.v1.ExplainedMiss
+	5, // 3: cacheservice.v1.ExplainResponse.loads:type_name -> cacheservice.v1.ExplainedLoads
+	2, // 4: cacheservice.v1.ExplainResponse.uncached:type_name -> cacheservice.v1.ExplainedUncached
+	0, // 5: cacheservice.v1.ExplainService.Explain:input_type -> cacheservice.v1.ExplainRequest
+	1, // 6: cacheservice.v1.ExplainService.Explain:output_type -> cacheservice.v1.ExplainResponse
+	6, // [6:7] is the sub-list for method output_type
+	5, // [5:6] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_v1_explain_proto_init() }
@@ -525,16 +596,16 @@ func file_cacheservice_v1_explain_proto_init() {
 	if File_cacheservice_v1_explain_proto != nil {
 		return
 	}
-	file_cacheservice_v1_explain_proto_msgTypes[2].OneofWrappers = []any{}
 	file_cacheservice_v1_explain_proto_msgTypes[3].OneofWrappers = []any{}
 	file_cacheservice_v1_explain_proto_msgTypes[4].OneofWrappers = []any{}
+	file_cacheservice_v1_explain_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_v1_explain_proto_rawDesc), len(file_cacheservice_v1_explain_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -108,6 +108,8 @@ const (
 	NotStoredReason_NOT_STORED_REASON_STAGED NotStoredReason = 100
 	// The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id.
 	NotStoredReason_NOT_STORED_REASON_UPLOAD_UNKNOWN NotStoredReason = 101
+	// The token has an age, in which the key may have changed. The lease has ended.
+	NotStoredReason_NOT_STORED_REASON_OLD_READS NotStoredReason = 102
 )
 
 // Enum value maps for NotStoredReason.
@@ -120,6 +122,7 @@ var (
 		4:   "NOT_STORED_REASON_NO_TTL",
 		100: "NOT_STORED_REASON_STAGED",
 		101: "NOT_STORED_REASON_UPLOAD_UNKNOWN",
+		102: "NOT_STORED_REASON_OLD_READS",
 	}
 	NotStoredReason_value = map[string]int32{
 		"NOT_STORED_REASON_UNSPECIFIED":    0,
@@ -129,6 +132,7 @@ var (
 		"NOT_STORED_REASON_NO_TTL":         4,
 		"NOT_STORED_REASON_STAGED":         100,
 		"NOT_STORED_REASON_UPLOAD_UNKNOWN": 101,
+		"NOT_STORED_REASON_OLD_READS":      102,
 	}
 )
 
@@ -157,6 +161,88 @@ func (x NotStoredReason) Number() protoreflect.EnumNumber {
 // Deprecated: Use NotStoredReason.Descriptor instead.
 func (NotStoredReason) EnumDescriptor() ([]byte, []int) {
 	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{1}
+}
+
+// Why a call ran without the cache, or its result was not stored. In lowercase, and without the prefix, these names
+// stand in the clients' metrics and in UncachedCount.
+type UncachedReason int32
+
+const (
+	// Not known.
+	UncachedReason_UNCACHED_REASON_UNSPECIFIED UncachedReason = 0
+	// Its database transaction or session may have had uncommitted changes, and no commit could store the result.
+	UncachedReason_UNCACHED_REASON_TRANSACTION UncachedReason = 1
+	// Its transaction or session had begun to read before the key last changed.
+	UncachedReason_UNCACHED_REASON_OLD_READS UncachedReason = 2
+	// The client has tenants, and the call had none.
+	UncachedReason_UNCACHED_REASON_NO_TENANT UncachedReason = 3
+	// Its key also matches another template.
+	UncachedReason_UNCACHED_REASON_OTHER_TEMPLATE UncachedReason = 4
+	// The cached function encloses values that its key does not name.
+	UncachedReason_UNCACHED_REASON_CLOSURE UncachedReason = 5
+	// The result cannot be encoded, is too large, or was refused by a node.
+	UncachedReason_UNCACHED_REASON_UNSTORABLE UncachedReason = 6
+	// The lease was void or unknown when the result arrived.
+	UncachedReason_UNCACHED_REASON_LOST_LEASE UncachedReason = 7
+	// A write deleted the key instead of storing its value.
+	UncachedReason_UNCACHED_REASON_SET_BECAME_DELETION UncachedReason = 8
+	// The application has asked for that, as with a condition on the result. Clients do not log this reason.
+	UncachedReason_UNCACHED_REASON_DECLINED UncachedReason = 9
+)
+
+// Enum value maps for UncachedReason.
+var (
+	UncachedReason_name = map[int32]string{
+		0: "UNCACHED_REASON_UNSPECIFIED",
+		1: "UNCACHED_REASON_TRANSACTION",
+		2: "UNCACHED_REASON_OLD_READS",
+		3: "UNCACHED_REASON_NO_TENANT",
+		4: "UNCACHED_REASON_OTHER_TEMPLATE",
+		5: "UNCACHED_REASON_CLOSURE",
+		6: "UNCACHED_REASON_UNSTORABLE",
+		7: "UNCACHED_REASON_LOST_LEASE",
+		8: "UNCACHED_REASON_SET_BECAME_DELETION",
+		9: "UNCACHED_REASON_DECLINED",
+	}
+	UncachedReason_value = map[string]int32{
+		"UNCACHED_REASON_UNSPECIFIED":         0,
+		"UNCACHED_REASON_TRANSACTION":         1,
+		"UNCACHED_REASON_OLD_READS":           2,
+		"UNCACHED_REASON_NO_TENANT":           3,
+		"UNCACHED_REASON_OTHER_TEMPLATE":      4,
+		"UNCACHED_REASON_CLOSURE":             5,
+		"UNCACHED_REASON_UNSTORABLE":          6,
+		"UNCACHED_REASON_LOST_LEASE":          7,
+		"UNCACHED_REASON_SET_BECAME_DELETION": 8,
+		"UNCACHED_REASON_DECLINED":            9,
+	}
+)
+
+func (x UncachedReason) Enum() *UncachedReason {
+	p := new(UncachedReason)
+	*p = x
+	return p
+}
+
+func (x UncachedReason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (UncachedReason) Descriptor() protoreflect.EnumDescriptor {
+	return file_cacheservice_driver_v1_driver_proto_enumTypes[2].Descriptor()
+}
+
+func (UncachedReason) Type() protoreflect.EnumType {
+	return &file_cacheservice_driver_v1_driver_proto_enumTypes[2]
+}
+
+func (x UncachedReason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use UncachedReason.Descriptor instead.
+func (UncachedReason) EnumDescriptor() ([]byte, []int) {
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{2}
 }
 
 // Why a client library deletes an entry, although its application has not asked for that.
@@ -205,11 +291,11 @@ func (x DeleteCause) String() string {
 }
 
 func (DeleteCause) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_driver_v1_driver_proto_enumTypes[2].Descriptor()
+	return file_cacheservice_driver_v1_driver_proto_enumTypes[3].Descriptor()
 }
 
 func (DeleteCause) Type() protoreflect.EnumType {
-	return &file_cacheservice_driver_v1_driver_proto_enumTypes[2]
+	return &file_cacheservice_driver_v1_driver_proto_enumTypes[3]
 }
 
 func (x DeleteCause) Number() protoreflect.EnumNumber {
@@ -218,7 +304,7 @@ func (x DeleteCause) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DeleteCause.Descriptor instead.
 func (DeleteCause) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{2}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{3}
 }
 
 // The operation of a FlatRequest. Each comment names the fields that it uses, and after the arrow those of its
@@ -312,11 +398,11 @@ func (x FlatKind) String() string {
 }
 
 func (FlatKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_cacheservice_driver_v1_driver_proto_enumTypes[3].Descriptor()
+	return file_cacheservice_driver_v1_driver_proto_enumTypes[4].Descriptor()
 }
 
 func (FlatKind) Type() protoreflect.EnumType {
-	return &file_cacheservice_driver_v1_driver_proto_enumTypes[3]
+	return &file_cacheservice_driver_v1_driver_proto_enumTypes[4]
 }
 
 func (x FlatKind) Number() protoreflect.EnumNumber {
@@ -325,7 +411,7 @@ func (x FlatKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FlatKind.Descriptor instead.
 func (FlatKind) EnumDescriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{3}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{4}
 }
 
 // Requests the lease of a key, the right to load its value from the origin (Nishtala et al., "Scaling Memcache at
@@ -889,6 +975,12 @@ func (x *GetResponse) GetRefreshMs() uint64 {
 }
 
 // Extends cacheservice.v1.SetRequest.
+//
+// If a loaded value may have been read before its lease arrived, as in a snapshot, append its age to lease_token: the
+// milliseconds from the earliest such read to that arrival, rounded up, as four bytes, the most significant first. The
+// value is then stored, or passed to waiting callers, only if its key, tags and prefixes have not changed in that time.
+// Otherwise the reason is OLD_READS. A node that knows no ages responds with LEASE_UNKNOWN, and keeps the lease:
+// release it with the plain token. The lease_token of CollectionOptions takes an age too.
 type SetRequest struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Key          string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -1286,7 +1378,10 @@ type ReleaseLeaseRequest struct {
 	// its origin. Release it again, without this field, when the loader has returned.
 	StillLoading bool `protobuf:"varint,103,opt,name=still_loading,json=stillLoading,proto3" json:"still_loading,omitempty"`
 	// With still_loading: as in HeldLease. The caller goes on renewing the lease, which then keeps only the permit.
-	PermitMs      uint32 `protobuf:"varint,104,opt,name=permit_ms,json=permitMs,proto3" json:"permit_ms,omitempty"`
+	PermitMs uint32 `protobuf:"varint,104,opt,name=permit_ms,json=permitMs,proto3" json:"permit_ms,omitempty"`
+	// Set: the request releases nothing, and has no lease_token. It reports calls for the key that ran without the cache,
+	// or whose results were not stored. A node that does not know this field responds with INVALID_ARGUMENT.
+	Uncached      *UncachedReport `protobuf:"bytes,105,opt,name=uncached,proto3" json:"uncached,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1398,6 +1493,68 @@ func (x *ReleaseLeaseRequest) GetPermitMs() uint32 {
 	return 0
 }
 
+func (x *ReleaseLeaseRequest) GetUncached() *UncachedReport {
+	if x != nil {
+		return x.Uncached
+	}
+	return nil
+}
+
+// Calls for one key that have left nothing in the cache, for statistics and ExplainService.
+type UncachedReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Why. A node counts a reason that it does not know as UNSPECIFIED.
+	Reason UncachedReason `protobuf:"varint,1,opt,name=reason,proto3,enum=cacheservice.driver.v1.UncachedReason" json:"reason,omitempty"`
+	// Their number since the client's last report of this key and reason; 0 means 1.
+	Calls         uint32 `protobuf:"varint,2,opt,name=calls,proto3" json:"calls,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UncachedReport) Reset() {
+	*x = UncachedReport{}
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UncachedReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UncachedReport) ProtoMessage() {}
+
+func (x *UncachedReport) ProtoReflect() protoreflect.Message {
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UncachedReport.ProtoReflect.Descriptor instead.
+func (*UncachedReport) Descriptor() ([]byte, []int) {
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *UncachedReport) GetReason() UncachedReason {
+	if x != nil {
+		return x.Reason
+	}
+	return UncachedReason_UNCACHED_REASON_UNSPECIFIED
+}
+
+func (x *UncachedReport) GetCalls() uint32 {
+	if x != nil {
+		return x.Calls
+	}
+	return 0
+}
+
 // The comparison of a cached value with the one that its origin has now.
 type Verification struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1411,7 +1568,7 @@ type Verification struct {
 
 func (x *Verification) Reset() {
 	*x = Verification{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[8]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1423,7 +1580,7 @@ func (x *Verification) String() string {
 func (*Verification) ProtoMessage() {}
 
 func (x *Verification) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[8]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1436,7 +1593,7 @@ func (x *Verification) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Verification.ProtoReflect.Descriptor instead.
 func (*Verification) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{8}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Verification) GetDiffers() bool {
@@ -1469,7 +1626,7 @@ type ReleaseLeaseResponse struct {
 
 func (x *ReleaseLeaseResponse) Reset() {
 	*x = ReleaseLeaseResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[9]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1638,7 @@ func (x *ReleaseLeaseResponse) String() string {
 func (*ReleaseLeaseResponse) ProtoMessage() {}
 
 func (x *ReleaseLeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[9]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1651,7 @@ func (x *ReleaseLeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseLeaseResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{9}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ReleaseLeaseResponse) GetOutcome() v1.ReleaseLeaseOutcome {
@@ -1541,7 +1698,7 @@ type HeldLease struct {
 
 func (x *HeldLease) Reset() {
 	*x = HeldLease{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[10]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1710,7 @@ func (x *HeldLease) String() string {
 func (*HeldLease) ProtoMessage() {}
 
 func (x *HeldLease) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[10]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1723,7 @@ func (x *HeldLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldLease.ProtoReflect.Descriptor instead.
 func (*HeldLease) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{10}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *HeldLease) GetKey() string {
@@ -1601,7 +1758,7 @@ type RenewLeasesRequest struct {
 
 func (x *RenewLeasesRequest) Reset() {
 	*x = RenewLeasesRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[11]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1613,7 +1770,7 @@ func (x *RenewLeasesRequest) String() string {
 func (*RenewLeasesRequest) ProtoMessage() {}
 
 func (x *RenewLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[11]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1626,7 +1783,7 @@ func (x *RenewLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLeasesRequest.ProtoReflect.Descriptor instead.
 func (*RenewLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{11}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RenewLeasesRequest) GetLeases() []*HeldLease {
@@ -1647,7 +1804,7 @@ type RenewLeasesResponse struct {
 
 func (x *RenewLeasesResponse) Reset() {
 	*x = RenewLeasesResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[12]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1659,7 +1816,7 @@ func (x *RenewLeasesResponse) String() string {
 func (*RenewLeasesResponse) ProtoMessage() {}
 
 func (x *RenewLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[12]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1672,7 +1829,7 @@ func (x *RenewLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLeasesResponse.ProtoReflect.Descriptor instead.
 func (*RenewLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{12}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RenewLeasesResponse) GetRenewed() []bool {
@@ -1696,7 +1853,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[13]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1865,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[13]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1878,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{13}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeleteRequest) GetKey() string {
@@ -1769,7 +1926,7 @@ type BatchGetRequest struct {
 
 func (x *BatchGetRequest) Reset() {
 	*x = BatchGetRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[14]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1781,7 +1938,7 @@ func (x *BatchGetRequest) String() string {
 func (*BatchGetRequest) ProtoMessage() {}
 
 func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[14]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1794,7 +1951,7 @@ func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
 func (*BatchGetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{14}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BatchGetRequest) GetKeys() []string {
@@ -1846,7 +2003,7 @@ type GetResult struct {
 
 func (x *GetResult) Reset() {
 	*x = GetResult{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[15]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1858,7 +2015,7 @@ func (x *GetResult) String() string {
 func (*GetResult) ProtoMessage() {}
 
 func (x *GetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[15]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1871,7 +2028,7 @@ func (x *GetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResult.ProtoReflect.Descriptor instead.
 func (*GetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{15}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GetResult) GetResult() isGetResult_Result {
@@ -1925,7 +2082,7 @@ type BatchGetResponse struct {
 
 func (x *BatchGetResponse) Reset() {
 	*x = BatchGetResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[16]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2094,7 @@ func (x *BatchGetResponse) String() string {
 func (*BatchGetResponse) ProtoMessage() {}
 
 func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[16]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2107,7 @@ func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
 func (*BatchGetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{16}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *BatchGetResponse) GetResults() []*GetResult {
@@ -1970,7 +2127,7 @@ type BatchSetRequest struct {
 
 func (x *BatchSetRequest) Reset() {
 	*x = BatchSetRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[17]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1982,7 +2139,7 @@ func (x *BatchSetRequest) String() string {
 func (*BatchSetRequest) ProtoMessage() {}
 
 func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[17]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1995,7 +2152,7 @@ func (x *BatchSetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchSetRequest.ProtoReflect.Descriptor instead.
 func (*BatchSetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{17}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *BatchSetRequest) GetRequests() []*SetRequest {
@@ -2019,7 +2176,7 @@ type SetResult struct {
 
 func (x *SetResult) Reset() {
 	*x = SetResult{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[18]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2031,7 +2188,7 @@ func (x *SetResult) String() string {
 func (*SetResult) ProtoMessage() {}
 
 func (x *SetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[18]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2044,7 +2201,7 @@ func (x *SetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResult.ProtoReflect.Descriptor instead.
 func (*SetResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{18}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SetResult) GetResult() isSetResult_Result {
@@ -2098,7 +2255,7 @@ type BatchSetResponse struct {
 
 func (x *BatchSetResponse) Reset() {
 	*x = BatchSetResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[19]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2110,7 +2267,7 @@ func (x *BatchSetResponse) String() string {
 func (*BatchSetResponse) ProtoMessage() {}
 
 func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[19]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2123,7 +2280,7 @@ func (x *BatchSetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BatchSetResponse.ProtoReflect.Descriptor instead.
 func (*BatchSetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{19}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BatchSetResponse) GetResults() []*SetResult {
@@ -2152,7 +2309,7 @@ type GetColumns struct {
 
 func (x *GetColumns) Reset() {
 	*x = GetColumns{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[20]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2164,7 +2321,7 @@ func (x *GetColumns) String() string {
 func (*GetColumns) ProtoMessage() {}
 
 func (x *GetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[20]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2177,7 +2334,7 @@ func (x *GetColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetColumns.ProtoReflect.Descriptor instead.
 func (*GetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{20}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetColumns) GetKeys() []string {
@@ -2233,7 +2390,7 @@ type SetColumns struct {
 
 func (x *SetColumns) Reset() {
 	*x = SetColumns{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[21]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2245,7 +2402,7 @@ func (x *SetColumns) String() string {
 func (*SetColumns) ProtoMessage() {}
 
 func (x *SetColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[21]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2258,7 +2415,7 @@ func (x *SetColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetColumns.ProtoReflect.Descriptor instead.
 func (*SetColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{21}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SetColumns) GetKeys() []string {
@@ -2300,7 +2457,7 @@ type DeleteColumns struct {
 
 func (x *DeleteColumns) Reset() {
 	*x = DeleteColumns{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[22]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2312,7 +2469,7 @@ func (x *DeleteColumns) String() string {
 func (*DeleteColumns) ProtoMessage() {}
 
 func (x *DeleteColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[22]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2325,7 +2482,7 @@ func (x *DeleteColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteColumns.ProtoReflect.Descriptor instead.
 func (*DeleteColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{22}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DeleteColumns) GetKeys() []string {
@@ -2359,7 +2516,7 @@ type KeyOperation struct {
 
 func (x *KeyOperation) Reset() {
 	*x = KeyOperation{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[23]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2371,7 +2528,7 @@ func (x *KeyOperation) String() string {
 func (*KeyOperation) ProtoMessage() {}
 
 func (x *KeyOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[23]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2384,7 +2541,7 @@ func (x *KeyOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyOperation.ProtoReflect.Descriptor instead.
 func (*KeyOperation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{23}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *KeyOperation) GetOperation() isKeyOperation_Operation {
@@ -2569,7 +2726,7 @@ type KeyOperations struct {
 
 func (x *KeyOperations) Reset() {
 	*x = KeyOperations{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[24]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2581,7 +2738,7 @@ func (x *KeyOperations) String() string {
 func (*KeyOperations) ProtoMessage() {}
 
 func (x *KeyOperations) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[24]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2594,7 +2751,7 @@ func (x *KeyOperations) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyOperations.ProtoReflect.Descriptor instead.
 func (*KeyOperations) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{24}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *KeyOperations) GetOperations() []*KeyOperation {
@@ -2640,7 +2797,7 @@ type FlatRequest struct {
 
 func (x *FlatRequest) Reset() {
 	*x = FlatRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[25]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2652,7 +2809,7 @@ func (x *FlatRequest) String() string {
 func (*FlatRequest) ProtoMessage() {}
 
 func (x *FlatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[25]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2665,7 +2822,7 @@ func (x *FlatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlatRequest.ProtoReflect.Descriptor instead.
 func (*FlatRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{25}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FlatRequest) GetBatchId() uint64 {
@@ -2772,7 +2929,7 @@ type FlatResponse struct {
 
 func (x *FlatResponse) Reset() {
 	*x = FlatResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[26]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2784,7 +2941,7 @@ func (x *FlatResponse) String() string {
 func (*FlatResponse) ProtoMessage() {}
 
 func (x *FlatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[26]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2797,7 +2954,7 @@ func (x *FlatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlatResponse.ProtoReflect.Descriptor instead.
 func (*FlatResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{26}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FlatResponse) GetBatchId() uint64 {
@@ -2904,7 +3061,7 @@ type ExchangeRequest struct {
 
 func (x *ExchangeRequest) Reset() {
 	*x = ExchangeRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[27]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2916,7 +3073,7 @@ func (x *ExchangeRequest) String() string {
 func (*ExchangeRequest) ProtoMessage() {}
 
 func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[27]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2929,7 +3086,7 @@ func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeRequest.ProtoReflect.Descriptor instead.
 func (*ExchangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{27}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ExchangeRequest) GetBatchId() uint64 {
@@ -3122,7 +3279,7 @@ type GetResultColumns struct {
 
 func (x *GetResultColumns) Reset() {
 	*x = GetResultColumns{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[28]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3134,7 +3291,7 @@ func (x *GetResultColumns) String() string {
 func (*GetResultColumns) ProtoMessage() {}
 
 func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[28]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3147,7 +3304,7 @@ func (x *GetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetResultColumns.ProtoReflect.Descriptor instead.
 func (*GetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{28}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetResultColumns) GetOutcomes() []v1.GetOutcome {
@@ -3232,7 +3389,7 @@ type LeaseAt struct {
 
 func (x *LeaseAt) Reset() {
 	*x = LeaseAt{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[29]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3244,7 +3401,7 @@ func (x *LeaseAt) String() string {
 func (*LeaseAt) ProtoMessage() {}
 
 func (x *LeaseAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[29]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3257,7 +3414,7 @@ func (x *LeaseAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAt.ProtoReflect.Descriptor instead.
 func (*LeaseAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{29}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LeaseAt) GetIndex() uint32 {
@@ -3308,7 +3465,7 @@ type TicketAt struct {
 
 func (x *TicketAt) Reset() {
 	*x = TicketAt{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[30]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3320,7 +3477,7 @@ func (x *TicketAt) String() string {
 func (*TicketAt) ProtoMessage() {}
 
 func (x *TicketAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[30]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3333,7 +3490,7 @@ func (x *TicketAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TicketAt.ProtoReflect.Descriptor instead.
 func (*TicketAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{30}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TicketAt) GetIndex() uint32 {
@@ -3363,7 +3520,7 @@ type LoadFailureAt struct {
 
 func (x *LoadFailureAt) Reset() {
 	*x = LoadFailureAt{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[31]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3375,7 +3532,7 @@ func (x *LoadFailureAt) String() string {
 func (*LoadFailureAt) ProtoMessage() {}
 
 func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[31]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3388,7 +3545,7 @@ func (x *LoadFailureAt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoadFailureAt.ProtoReflect.Descriptor instead.
 func (*LoadFailureAt) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{31}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LoadFailureAt) GetIndex() uint32 {
@@ -3418,7 +3575,7 @@ type SetResultColumns struct {
 
 func (x *SetResultColumns) Reset() {
 	*x = SetResultColumns{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[32]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3430,7 +3587,7 @@ func (x *SetResultColumns) String() string {
 func (*SetResultColumns) ProtoMessage() {}
 
 func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[32]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3443,7 +3600,7 @@ func (x *SetResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetResultColumns.ProtoReflect.Descriptor instead.
 func (*SetResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{32}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SetResultColumns) GetVersions() []uint64 {
@@ -3473,7 +3630,7 @@ type DeleteResultColumns struct {
 
 func (x *DeleteResultColumns) Reset() {
 	*x = DeleteResultColumns{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[33]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3485,7 +3642,7 @@ func (x *DeleteResultColumns) String() string {
 func (*DeleteResultColumns) ProtoMessage() {}
 
 func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[33]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3498,7 +3655,7 @@ func (x *DeleteResultColumns) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResultColumns.ProtoReflect.Descriptor instead.
 func (*DeleteResultColumns) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{33}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DeleteResultColumns) GetOutcomes() []v1.DeleteOutcome {
@@ -3539,7 +3696,7 @@ type KeyResult struct {
 
 func (x *KeyResult) Reset() {
 	*x = KeyResult{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[34]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3551,7 +3708,7 @@ func (x *KeyResult) String() string {
 func (*KeyResult) ProtoMessage() {}
 
 func (x *KeyResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[34]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3564,7 +3721,7 @@ func (x *KeyResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResult.ProtoReflect.Descriptor instead.
 func (*KeyResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{34}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *KeyResult) GetResult() isKeyResult_Result {
@@ -3749,7 +3906,7 @@ type KeyResults struct {
 
 func (x *KeyResults) Reset() {
 	*x = KeyResults{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[35]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3761,7 +3918,7 @@ func (x *KeyResults) String() string {
 func (*KeyResults) ProtoMessage() {}
 
 func (x *KeyResults) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[35]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3774,7 +3931,7 @@ func (x *KeyResults) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyResults.ProtoReflect.Descriptor instead.
 func (*KeyResults) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{35}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *KeyResults) GetResults() []*KeyResult {
@@ -3797,7 +3954,7 @@ type ExchangeError struct {
 
 func (x *ExchangeError) Reset() {
 	*x = ExchangeError{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[36]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3809,7 +3966,7 @@ func (x *ExchangeError) String() string {
 func (*ExchangeError) ProtoMessage() {}
 
 func (x *ExchangeError) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[36]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3822,7 +3979,7 @@ func (x *ExchangeError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeError.ProtoReflect.Descriptor instead.
 func (*ExchangeError) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{36}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ExchangeError) GetIndex() uint32 {
@@ -3872,7 +4029,7 @@ type ExchangeResponse struct {
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[37]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3884,7 +4041,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[37]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3897,7 +4054,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{37}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ExchangeResponse) GetBatchId() uint64 {
@@ -4072,7 +4229,7 @@ type HoldRequest struct {
 
 func (x *HoldRequest) Reset() {
 	*x = HoldRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[38]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4084,7 +4241,7 @@ func (x *HoldRequest) String() string {
 func (*HoldRequest) ProtoMessage() {}
 
 func (x *HoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[38]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4097,7 +4254,7 @@ func (x *HoldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldRequest.ProtoReflect.Descriptor instead.
 func (*HoldRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{38}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *HoldRequest) GetRequestId() uint64 {
@@ -4157,7 +4314,7 @@ type CopyUse struct {
 
 func (x *CopyUse) Reset() {
 	*x = CopyUse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[39]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4169,7 +4326,7 @@ func (x *CopyUse) String() string {
 func (*CopyUse) ProtoMessage() {}
 
 func (x *CopyUse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[39]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4182,7 +4339,7 @@ func (x *CopyUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyUse.ProtoReflect.Descriptor instead.
 func (*CopyUse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{39}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *CopyUse) GetKey() string {
@@ -4226,7 +4383,7 @@ type HoldResponse struct {
 
 func (x *HoldResponse) Reset() {
 	*x = HoldResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[40]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4238,7 +4395,7 @@ func (x *HoldResponse) String() string {
 func (*HoldResponse) ProtoMessage() {}
 
 func (x *HoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[40]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4251,7 +4408,7 @@ func (x *HoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldResponse.ProtoReflect.Descriptor instead.
 func (*HoldResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{40}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *HoldResponse) GetRequestId() uint64 {
@@ -4306,7 +4463,7 @@ type Recall struct {
 
 func (x *Recall) Reset() {
 	*x = Recall{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[41]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4318,7 +4475,7 @@ func (x *Recall) String() string {
 func (*Recall) ProtoMessage() {}
 
 func (x *Recall) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[41]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4331,7 +4488,7 @@ func (x *Recall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Recall.ProtoReflect.Descriptor instead.
 func (*Recall) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{41}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Recall) GetNumber() uint64 {
@@ -4379,7 +4536,7 @@ type Copy struct {
 
 func (x *Copy) Reset() {
 	*x = Copy{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[42]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4391,7 +4548,7 @@ func (x *Copy) String() string {
 func (*Copy) ProtoMessage() {}
 
 func (x *Copy) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[42]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4404,7 +4561,7 @@ func (x *Copy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copy.ProtoReflect.Descriptor instead.
 func (*Copy) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{42}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Copy) GetResult() *KeyResult {
@@ -4446,7 +4603,7 @@ type TrackRequest struct {
 
 func (x *TrackRequest) Reset() {
 	*x = TrackRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[43]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4458,7 +4615,7 @@ func (x *TrackRequest) String() string {
 func (*TrackRequest) ProtoMessage() {}
 
 func (x *TrackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[43]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4471,7 +4628,7 @@ func (x *TrackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackRequest.ProtoReflect.Descriptor instead.
 func (*TrackRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{43}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *TrackRequest) GetPrefixes() []string {
@@ -4499,7 +4656,7 @@ type TrackResponse struct {
 
 func (x *TrackResponse) Reset() {
 	*x = TrackResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[44]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4511,7 +4668,7 @@ func (x *TrackResponse) String() string {
 func (*TrackResponse) ProtoMessage() {}
 
 func (x *TrackResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[44]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4524,7 +4681,7 @@ func (x *TrackResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrackResponse.ProtoReflect.Descriptor instead.
 func (*TrackResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{44}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *TrackResponse) GetStrictNamespaces() map[string]bool {
@@ -4552,7 +4709,7 @@ type Changes struct {
 
 func (x *Changes) Reset() {
 	*x = Changes{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[45]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4564,7 +4721,7 @@ func (x *Changes) String() string {
 func (*Changes) ProtoMessage() {}
 
 func (x *Changes) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[45]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4577,7 +4734,7 @@ func (x *Changes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changes.ProtoReflect.Descriptor instead.
 func (*Changes) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{45}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *Changes) GetKeys() []string {
@@ -4628,7 +4785,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[46]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4640,7 +4797,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[46]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4653,7 +4810,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{46}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *WatchRequest) GetPrefixes() []string {
@@ -4721,7 +4878,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[47]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4733,7 +4890,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[47]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4746,7 +4903,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{47}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *WatchResponse) GetNode() string {
@@ -4892,7 +5049,7 @@ type EntryInfo struct {
 
 func (x *EntryInfo) Reset() {
 	*x = EntryInfo{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[48]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4904,7 +5061,7 @@ func (x *EntryInfo) String() string {
 func (*EntryInfo) ProtoMessage() {}
 
 func (x *EntryInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[48]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4917,7 +5074,7 @@ func (x *EntryInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EntryInfo.ProtoReflect.Descriptor instead.
 func (*EntryInfo) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{48}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *EntryInfo) GetKey() string {
@@ -5060,7 +5217,7 @@ type ScanResponse struct {
 
 func (x *ScanResponse) Reset() {
 	*x = ScanResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[49]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5072,7 +5229,7 @@ func (x *ScanResponse) String() string {
 func (*ScanResponse) ProtoMessage() {}
 
 func (x *ScanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[49]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5085,7 +5242,7 @@ func (x *ScanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanResponse.ProtoReflect.Descriptor instead.
 func (*ScanResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{49}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ScanResponse) GetEntries() []*EntryInfo {
@@ -5133,7 +5290,7 @@ type Piece struct {
 
 func (x *Piece) Reset() {
 	*x = Piece{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[50]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5145,7 +5302,7 @@ func (x *Piece) String() string {
 func (*Piece) ProtoMessage() {}
 
 func (x *Piece) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[50]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5158,7 +5315,7 @@ func (x *Piece) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Piece.ProtoReflect.Descriptor instead.
 func (*Piece) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{50}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Piece) GetFirstElement() uint64 {
@@ -5205,7 +5362,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[51]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5217,7 +5374,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[51]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5230,7 +5387,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{51}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ExportRequest) GetPrefix() string {
@@ -5301,7 +5458,7 @@ type ExportColumn struct {
 
 func (x *ExportColumn) Reset() {
 	*x = ExportColumn{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[52]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5313,7 +5470,7 @@ func (x *ExportColumn) String() string {
 func (*ExportColumn) ProtoMessage() {}
 
 func (x *ExportColumn) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[52]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5326,7 +5483,7 @@ func (x *ExportColumn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportColumn.ProtoReflect.Descriptor instead.
 func (*ExportColumn) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{52}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ExportColumn) GetName() string {
@@ -5378,7 +5535,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[53]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5390,7 +5547,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[53]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5403,7 +5560,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{53}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ExportResponse) GetRows() uint32 {
@@ -5461,7 +5618,7 @@ type RevokeRequest struct {
 
 func (x *RevokeRequest) Reset() {
 	*x = RevokeRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[54]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5473,7 +5630,7 @@ func (x *RevokeRequest) String() string {
 func (*RevokeRequest) ProtoMessage() {}
 
 func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[54]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5486,7 +5643,7 @@ func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{54}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RevokeRequest) GetKey() string {
@@ -5512,7 +5669,7 @@ type RevokeResponse struct {
 
 func (x *RevokeResponse) Reset() {
 	*x = RevokeResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[55]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5524,7 +5681,7 @@ func (x *RevokeResponse) String() string {
 func (*RevokeResponse) ProtoMessage() {}
 
 func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[55]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5537,7 +5694,7 @@ func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeResponse.ProtoReflect.Descriptor instead.
 func (*RevokeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{55}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{56}
 }
 
 // Allows a near cache to keep a read's response until Changes reports the key. It does not cover
@@ -5554,7 +5711,7 @@ type CopyTerms struct {
 
 func (x *CopyTerms) Reset() {
 	*x = CopyTerms{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[56]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5566,7 +5723,7 @@ func (x *CopyTerms) String() string {
 func (*CopyTerms) ProtoMessage() {}
 
 func (x *CopyTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[56]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5579,7 +5736,7 @@ func (x *CopyTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyTerms.ProtoReflect.Descriptor instead.
 func (*CopyTerms) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{56}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *CopyTerms) GetTtlMs() uint64 {
@@ -5621,7 +5778,7 @@ type SortedSetRangeRequest struct {
 
 func (x *SortedSetRangeRequest) Reset() {
 	*x = SortedSetRangeRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[57]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5633,7 +5790,7 @@ func (x *SortedSetRangeRequest) String() string {
 func (*SortedSetRangeRequest) ProtoMessage() {}
 
 func (x *SortedSetRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[57]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5646,7 +5803,7 @@ func (x *SortedSetRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SortedSetRangeRequest.ProtoReflect.Descriptor instead.
 func (*SortedSetRangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{57}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SortedSetRangeRequest) GetKey() string {
@@ -5788,7 +5945,7 @@ type SortedSetRangeResponse struct {
 
 func (x *SortedSetRangeResponse) Reset() {
 	*x = SortedSetRangeResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[58]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5800,7 +5957,7 @@ func (x *SortedSetRangeResponse) String() string {
 func (*SortedSetRangeResponse) ProtoMessage() {}
 
 func (x *SortedSetRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[58]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5813,7 +5970,7 @@ func (x *SortedSetRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SortedSetRangeResponse.ProtoReflect.Descriptor instead.
 func (*SortedSetRangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{58}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SortedSetRangeResponse) GetMembers() []string {
@@ -5900,7 +6057,7 @@ type SortedSetScoresRequest struct {
 
 func (x *SortedSetScoresRequest) Reset() {
 	*x = SortedSetScoresRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[59]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5912,7 +6069,7 @@ func (x *SortedSetScoresRequest) String() string {
 func (*SortedSetScoresRequest) ProtoMessage() {}
 
 func (x *SortedSetScoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[59]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5925,7 +6082,7 @@ func (x *SortedSetScoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SortedSetScoresRequest.ProtoReflect.Descriptor instead.
 func (*SortedSetScoresRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{59}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SortedSetScoresRequest) GetKey() string {
@@ -5970,7 +6127,7 @@ type SortedSetScoresResponse struct {
 
 func (x *SortedSetScoresResponse) Reset() {
 	*x = SortedSetScoresResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[60]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5982,7 +6139,7 @@ func (x *SortedSetScoresResponse) String() string {
 func (*SortedSetScoresResponse) ProtoMessage() {}
 
 func (x *SortedSetScoresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[60]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5995,7 +6152,7 @@ func (x *SortedSetScoresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SortedSetScoresResponse.ProtoReflect.Descriptor instead.
 func (*SortedSetScoresResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{60}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *SortedSetScoresResponse) GetScores() []*v1.MemberScore {
@@ -6042,7 +6199,7 @@ type HashGetRequest struct {
 
 func (x *HashGetRequest) Reset() {
 	*x = HashGetRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[61]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6054,7 +6211,7 @@ func (x *HashGetRequest) String() string {
 func (*HashGetRequest) ProtoMessage() {}
 
 func (x *HashGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[61]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6067,7 +6224,7 @@ func (x *HashGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashGetRequest.ProtoReflect.Descriptor instead.
 func (*HashGetRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{61}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *HashGetRequest) GetKey() string {
@@ -6127,7 +6284,7 @@ type HashGetResponse struct {
 
 func (x *HashGetResponse) Reset() {
 	*x = HashGetResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[62]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6139,7 +6296,7 @@ func (x *HashGetResponse) String() string {
 func (*HashGetResponse) ProtoMessage() {}
 
 func (x *HashGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[62]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6152,7 +6309,7 @@ func (x *HashGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashGetResponse.ProtoReflect.Descriptor instead.
 func (*HashGetResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{62}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *HashGetResponse) GetFields() []*v1.HashField {
@@ -6214,7 +6371,7 @@ type ListPopRequest struct {
 
 func (x *ListPopRequest) Reset() {
 	*x = ListPopRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[63]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6226,7 +6383,7 @@ func (x *ListPopRequest) String() string {
 func (*ListPopRequest) ProtoMessage() {}
 
 func (x *ListPopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[63]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6239,7 +6396,7 @@ func (x *ListPopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPopRequest.ProtoReflect.Descriptor instead.
 func (*ListPopRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{63}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ListPopRequest) GetKey() string {
@@ -6321,7 +6478,7 @@ type ListPopResponse struct {
 
 func (x *ListPopResponse) Reset() {
 	*x = ListPopResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[64]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6333,7 +6490,7 @@ func (x *ListPopResponse) String() string {
 func (*ListPopResponse) ProtoMessage() {}
 
 func (x *ListPopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[64]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6346,7 +6503,7 @@ func (x *ListPopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPopResponse.ProtoReflect.Descriptor instead.
 func (*ListPopResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{64}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ListPopResponse) GetState() *v1.CollectionState {
@@ -6407,7 +6564,7 @@ type ListRangeRequest struct {
 
 func (x *ListRangeRequest) Reset() {
 	*x = ListRangeRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[65]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6419,7 +6576,7 @@ func (x *ListRangeRequest) String() string {
 func (*ListRangeRequest) ProtoMessage() {}
 
 func (x *ListRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[65]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6432,7 +6589,7 @@ func (x *ListRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangeRequest.ProtoReflect.Descriptor instead.
 func (*ListRangeRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{65}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ListRangeRequest) GetKey() string {
@@ -6492,7 +6649,7 @@ type ListRangeResponse struct {
 
 func (x *ListRangeResponse) Reset() {
 	*x = ListRangeResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[66]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6504,7 +6661,7 @@ func (x *ListRangeResponse) String() string {
 func (*ListRangeResponse) ProtoMessage() {}
 
 func (x *ListRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[66]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6517,7 +6674,7 @@ func (x *ListRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangeResponse.ProtoReflect.Descriptor instead.
 func (*ListRangeResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{66}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ListRangeResponse) GetElements() [][]byte {
@@ -6569,7 +6726,7 @@ type SetContainsRequest struct {
 
 func (x *SetContainsRequest) Reset() {
 	*x = SetContainsRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[67]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6581,7 +6738,7 @@ func (x *SetContainsRequest) String() string {
 func (*SetContainsRequest) ProtoMessage() {}
 
 func (x *SetContainsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[67]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6594,7 +6751,7 @@ func (x *SetContainsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetContainsRequest.ProtoReflect.Descriptor instead.
 func (*SetContainsRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{67}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *SetContainsRequest) GetKey() string {
@@ -6639,7 +6796,7 @@ type SetContainsResponse struct {
 
 func (x *SetContainsResponse) Reset() {
 	*x = SetContainsResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[68]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6651,7 +6808,7 @@ func (x *SetContainsResponse) String() string {
 func (*SetContainsResponse) ProtoMessage() {}
 
 func (x *SetContainsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[68]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6664,7 +6821,7 @@ func (x *SetContainsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetContainsResponse.ProtoReflect.Descriptor instead.
 func (*SetContainsResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{68}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *SetContainsResponse) GetFound() []bool {
@@ -6711,7 +6868,7 @@ type SetMembersRequest struct {
 
 func (x *SetMembersRequest) Reset() {
 	*x = SetMembersRequest{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[69]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6723,7 +6880,7 @@ func (x *SetMembersRequest) String() string {
 func (*SetMembersRequest) ProtoMessage() {}
 
 func (x *SetMembersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[69]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6736,7 +6893,7 @@ func (x *SetMembersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetMembersRequest.ProtoReflect.Descriptor instead.
 func (*SetMembersRequest) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{69}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *SetMembersRequest) GetKey() string {
@@ -6796,7 +6953,7 @@ type SetMembersResponse struct {
 
 func (x *SetMembersResponse) Reset() {
 	*x = SetMembersResponse{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[70]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6808,7 +6965,7 @@ func (x *SetMembersResponse) String() string {
 func (*SetMembersResponse) ProtoMessage() {}
 
 func (x *SetMembersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[70]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6821,7 +6978,7 @@ func (x *SetMembersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetMembersResponse.ProtoReflect.Descriptor instead.
 func (*SetMembersResponse) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{70}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *SetMembersResponse) GetMembers() []string {
@@ -6890,7 +7047,7 @@ type CollectionOperation struct {
 
 func (x *CollectionOperation) Reset() {
 	*x = CollectionOperation{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[71]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6902,7 +7059,7 @@ func (x *CollectionOperation) String() string {
 func (*CollectionOperation) ProtoMessage() {}
 
 func (x *CollectionOperation) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[71]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6915,7 +7072,7 @@ func (x *CollectionOperation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CollectionOperation.ProtoReflect.Descriptor instead.
 func (*CollectionOperation) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{71}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *CollectionOperation) GetOperation() isCollectionOperation_Operation {
@@ -7235,7 +7392,7 @@ type CollectionResult struct {
 
 func (x *CollectionResult) Reset() {
 	*x = CollectionResult{}
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[72]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7247,7 +7404,7 @@ func (x *CollectionResult) String() string {
 func (*CollectionResult) ProtoMessage() {}
 
 func (x *CollectionResult) ProtoReflect() protoreflect.Message {
-	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[72]
+	mi := &file_cacheservice_driver_v1_driver_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7260,7 +7417,7 @@ func (x *CollectionResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CollectionResult.ProtoReflect.Descriptor instead.
 func (*CollectionResult) Descriptor() ([]byte, []int) {
-	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{72}
+	return file_cacheservice_driver_v1_driver_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *CollectionResult) GetResult() isCollectionResult_Result {
@@ -7652,7 +7809,7 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1b.cacheservice.v1.SetOutcomeR\aoutcome\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12\x1a\n" +
 	"\breplicas\x18\x03 \x01(\rR\breplicas\x12?\n" +
-	"\x06reason\x18\x04 \x01(\x0e2'.cacheservice.driver.v1.NotStoredReasonR\x06reason\"\x98\x03\n" +
+	"\x06reason\x18\x04 \x01(\x0e2'.cacheservice.driver.v1.NotStoredReasonR\x06reason\"\xdc\x03\n" +
 	"\x13ReleaseLeaseRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1f\n" +
 	"\vlease_token\x18\x02 \x01(\fR\n" +
@@ -7666,7 +7823,11 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\ttoo_large\x18e \x01(\bR\btooLarge\x12\x1b\n" +
 	"\twaited_ms\x18f \x01(\rR\bwaitedMs\x12#\n" +
 	"\rstill_loading\x18g \x01(\bR\fstillLoading\x12\x1b\n" +
-	"\tpermit_ms\x18h \x01(\rR\bpermitMs\"@\n" +
+	"\tpermit_ms\x18h \x01(\rR\bpermitMs\x12B\n" +
+	"\buncached\x18i \x01(\v2&.cacheservice.driver.v1.UncachedReportR\buncached\"f\n" +
+	"\x0eUncachedReport\x12>\n" +
+	"\x06reason\x18\x01 \x01(\x0e2&.cacheservice.driver.v1.UncachedReasonR\x06reason\x12\x14\n" +
+	"\x05calls\x18\x02 \x01(\rR\x05calls\"@\n" +
 	"\fVerification\x12\x18\n" +
 	"\adiffers\x18\x01 \x01(\bR\adiffers\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\x06R\x06digest\"\xe8\x01\n" +
@@ -8190,7 +8351,7 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x12AWAITED_LOAD_VALUE\x10\x01\x12\x1b\n" +
 	"\x17AWAITED_LOAD_COLLECTION\x10\x02\x12\x1e\n" +
 	"\x1aAWAITED_LOAD_NOT_CACHEABLE\x10\x03\x12\x17\n" +
-	"\x13AWAITED_LOAD_FAILED\x10\x04*\xfe\x01\n" +
+	"\x13AWAITED_LOAD_FAILED\x10\x04*\x9f\x02\n" +
 	"\x0fNotStoredReason\x12!\n" +
 	"\x1dNOT_STORED_REASON_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bNOT_STORED_REASON_CONDITION\x10\x01\x12 \n" +
@@ -8198,7 +8359,19 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x1fNOT_STORED_REASON_LEASE_UNKNOWN\x10\x03\x12\x1c\n" +
 	"\x18NOT_STORED_REASON_NO_TTL\x10\x04\x12\x1c\n" +
 	"\x18NOT_STORED_REASON_STAGED\x10d\x12$\n" +
-	" NOT_STORED_REASON_UPLOAD_UNKNOWN\x10e*\xa4\x01\n" +
+	" NOT_STORED_REASON_UPLOAD_UNKNOWN\x10e\x12\x1f\n" +
+	"\x1bNOT_STORED_REASON_OLD_READS\x10f*\xd8\x02\n" +
+	"\x0eUncachedReason\x12\x1f\n" +
+	"\x1bUNCACHED_REASON_UNSPECIFIED\x10\x00\x12\x1f\n" +
+	"\x1bUNCACHED_REASON_TRANSACTION\x10\x01\x12\x1d\n" +
+	"\x19UNCACHED_REASON_OLD_READS\x10\x02\x12\x1d\n" +
+	"\x19UNCACHED_REASON_NO_TENANT\x10\x03\x12\"\n" +
+	"\x1eUNCACHED_REASON_OTHER_TEMPLATE\x10\x04\x12\x1b\n" +
+	"\x17UNCACHED_REASON_CLOSURE\x10\x05\x12\x1e\n" +
+	"\x1aUNCACHED_REASON_UNSTORABLE\x10\x06\x12\x1e\n" +
+	"\x1aUNCACHED_REASON_LOST_LEASE\x10\a\x12'\n" +
+	"#UNCACHED_REASON_SET_BECAME_DELETION\x10\b\x12\x1c\n" +
+	"\x18UNCACHED_REASON_DECLINED\x10\t*\xa4\x01\n" +
 	"\vDeleteCause\x12\x1c\n" +
 	"\x18DELETE_CAUSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16DELETE_CAUSE_TOO_LARGE\x10\x01\x12\x1f\n" +
@@ -8258,318 +8431,322 @@ func file_cacheservice_driver_v1_driver_proto_rawDescGZIP() []byte {
 	return file_cacheservice_driver_v1_driver_proto_rawDescData
 }
 
-var file_cacheservice_driver_v1_driver_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_cacheservice_driver_v1_driver_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_cacheservice_driver_v1_driver_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
+var file_cacheservice_driver_v1_driver_proto_msgTypes = make([]protoimpl.MessageInfo, 76)
 var file_cacheservice_driver_v1_driver_proto_goTypes = []any{
 	(AwaitedLoad)(0),                      // 0: cacheservice.driver.v1.AwaitedLoad
 	(NotStoredReason)(0),                  // 1: cacheservice.driver.v1.NotStoredReason
-	(DeleteCause)(0),                      // 2: cacheservice.driver.v1.DeleteCause
-	(FlatKind)(0),                         // 3: cacheservice.driver.v1.FlatKind
-	(*LeaseOptions)(nil),                  // 4: cacheservice.driver.v1.LeaseOptions
-	(*LoadFailure)(nil),                   // 5: cacheservice.driver.v1.LoadFailure
-	(*GetRequest)(nil),                    // 6: cacheservice.driver.v1.GetRequest
-	(*GetResponse)(nil),                   // 7: cacheservice.driver.v1.GetResponse
-	(*SetRequest)(nil),                    // 8: cacheservice.driver.v1.SetRequest
-	(*Upload)(nil),                        // 9: cacheservice.driver.v1.Upload
-	(*SetResponse)(nil),                   // 10: cacheservice.driver.v1.SetResponse
-	(*ReleaseLeaseRequest)(nil),           // 11: cacheservice.driver.v1.ReleaseLeaseRequest
-	(*Verification)(nil),                  // 12: cacheservice.driver.v1.Verification
-	(*ReleaseLeaseResponse)(nil),          // 13: cacheservice.driver.v1.ReleaseLeaseResponse
-	(*HeldLease)(nil),                     // 14: cacheservice.driver.v1.HeldLease
-	(*RenewLeasesRequest)(nil),            // 15: cacheservice.driver.v1.RenewLeasesRequest
-	(*RenewLeasesResponse)(nil),           // 16: cacheservice.driver.v1.RenewLeasesResponse
-	(*DeleteRequest)(nil),                 // 17: cacheservice.driver.v1.DeleteRequest
-	(*BatchGetRequest)(nil),               // 18: cacheservice.driver.v1.BatchGetRequest
-	(*GetResult)(nil),                     // 19: cacheservice.driver.v1.GetResult
-	(*BatchGetResponse)(nil),              // 20: cacheservice.driver.v1.BatchGetResponse
-	(*BatchSetRequest)(nil),               // 21: cacheservice.driver.v1.BatchSetRequest
-	(*SetResult)(nil),                     // 22: cacheservice.driver.v1.SetResult
-	(*BatchSetResponse)(nil),              // 23: cacheservice.driver.v1.BatchSetResponse
-	(*GetColumns)(nil),                    // 24: cacheservice.driver.v1.GetColumns
-	(*SetColumns)(nil),                    // 25: cacheservice.driver.v1.SetColumns
-	(*DeleteColumns)(nil),                 // 26: cacheservice.driver.v1.DeleteColumns
-	(*KeyOperation)(nil),                  // 27: cacheservice.driver.v1.KeyOperation
-	(*KeyOperations)(nil),                 // 28: cacheservice.driver.v1.KeyOperations
-	(*FlatRequest)(nil),                   // 29: cacheservice.driver.v1.FlatRequest
-	(*FlatResponse)(nil),                  // 30: cacheservice.driver.v1.FlatResponse
-	(*ExchangeRequest)(nil),               // 31: cacheservice.driver.v1.ExchangeRequest
-	(*GetResultColumns)(nil),              // 32: cacheservice.driver.v1.GetResultColumns
-	(*LeaseAt)(nil),                       // 33: cacheservice.driver.v1.LeaseAt
-	(*TicketAt)(nil),                      // 34: cacheservice.driver.v1.TicketAt
-	(*LoadFailureAt)(nil),                 // 35: cacheservice.driver.v1.LoadFailureAt
-	(*SetResultColumns)(nil),              // 36: cacheservice.driver.v1.SetResultColumns
-	(*DeleteResultColumns)(nil),           // 37: cacheservice.driver.v1.DeleteResultColumns
-	(*KeyResult)(nil),                     // 38: cacheservice.driver.v1.KeyResult
-	(*KeyResults)(nil),                    // 39: cacheservice.driver.v1.KeyResults
-	(*ExchangeError)(nil),                 // 40: cacheservice.driver.v1.ExchangeError
-	(*ExchangeResponse)(nil),              // 41: cacheservice.driver.v1.ExchangeResponse
-	(*HoldRequest)(nil),                   // 42: cacheservice.driver.v1.HoldRequest
-	(*CopyUse)(nil),                       // 43: cacheservice.driver.v1.CopyUse
-	(*HoldResponse)(nil),                  // 44: cacheservice.driver.v1.HoldResponse
-	(*Recall)(nil),                        // 45: cacheservice.driver.v1.Recall
-	(*Copy)(nil),                          // 46: cacheservice.driver.v1.Copy
-	(*TrackRequest)(nil),                  // 47: cacheservice.driver.v1.TrackRequest
-	(*TrackResponse)(nil),                 // 48: cacheservice.driver.v1.TrackResponse
-	(*Changes)(nil),                       // 49: cacheservice.driver.v1.Changes
-	(*WatchRequest)(nil),                  // 50: cacheservice.driver.v1.WatchRequest
-	(*WatchResponse)(nil),                 // 51: cacheservice.driver.v1.WatchResponse
-	(*EntryInfo)(nil),                     // 52: cacheservice.driver.v1.EntryInfo
-	(*ScanResponse)(nil),                  // 53: cacheservice.driver.v1.ScanResponse
-	(*Piece)(nil),                         // 54: cacheservice.driver.v1.Piece
-	(*ExportRequest)(nil),                 // 55: cacheservice.driver.v1.ExportRequest
-	(*ExportColumn)(nil),                  // 56: cacheservice.driver.v1.ExportColumn
-	(*ExportResponse)(nil),                // 57: cacheservice.driver.v1.ExportResponse
-	(*RevokeRequest)(nil),                 // 58: cacheservice.driver.v1.RevokeRequest
-	(*RevokeResponse)(nil),                // 59: cacheservice.driver.v1.RevokeResponse
-	(*CopyTerms)(nil),                     // 60: cacheservice.driver.v1.CopyTerms
-	(*SortedSetRangeRequest)(nil),         // 61: cacheservice.driver.v1.SortedSetRangeRequest
-	(*SortedSetRangeResponse)(nil),        // 62: cacheservice.driver.v1.SortedSetRangeResponse
-	(*SortedSetScoresRequest)(nil),        // 63: cacheservice.driver.v1.SortedSetScoresRequest
-	(*SortedSetScoresResponse)(nil),       // 64: cacheservice.driver.v1.SortedSetScoresResponse
-	(*HashGetRequest)(nil),                // 65: cacheservice.driver.v1.HashGetRequest
-	(*HashGetResponse)(nil),               // 66: cacheservice.driver.v1.HashGetResponse
-	(*ListPopRequest)(nil),                // 67: cacheservice.driver.v1.ListPopRequest
-	(*ListPopResponse)(nil),               // 68: cacheservice.driver.v1.ListPopResponse
-	(*ListRangeRequest)(nil),              // 69: cacheservice.driver.v1.ListRangeRequest
-	(*ListRangeResponse)(nil),             // 70: cacheservice.driver.v1.ListRangeResponse
-	(*SetContainsRequest)(nil),            // 71: cacheservice.driver.v1.SetContainsRequest
-	(*SetContainsResponse)(nil),           // 72: cacheservice.driver.v1.SetContainsResponse
-	(*SetMembersRequest)(nil),             // 73: cacheservice.driver.v1.SetMembersRequest
-	(*SetMembersResponse)(nil),            // 74: cacheservice.driver.v1.SetMembersResponse
-	(*CollectionOperation)(nil),           // 75: cacheservice.driver.v1.CollectionOperation
-	(*CollectionResult)(nil),              // 76: cacheservice.driver.v1.CollectionResult
-	nil,                                   // 77: cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
-	nil,                                   // 78: cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
-	(v1.ErrorKind)(0),                     // 79: cacheservice.v1.ErrorKind
-	(v1.ReadPreference)(0),                // 80: cacheservice.v1.ReadPreference
-	(v1.GetOutcome)(0),                    // 81: cacheservice.v1.GetOutcome
-	(*v1.Attempt)(nil),                    // 82: cacheservice.v1.Attempt
-	(v1.LockKind)(0),                      // 83: cacheservice.v1.LockKind
-	(v1.SetOutcome)(0),                    // 84: cacheservice.v1.SetOutcome
-	(v1.ReleaseLeaseOutcome)(0),           // 85: cacheservice.v1.ReleaseLeaseOutcome
-	(*status.Status)(nil),                 // 86: google.rpc.Status
-	(*v1.TouchRequest)(nil),               // 87: cacheservice.v1.TouchRequest
-	(*v1.IncrementRequest)(nil),           // 88: cacheservice.v1.IncrementRequest
-	(*v1.RateLimitRequest)(nil),           // 89: cacheservice.v1.RateLimitRequest
-	(v1.DeleteOutcome)(0),                 // 90: cacheservice.v1.DeleteOutcome
-	(*v1.DeleteResponse)(nil),             // 91: cacheservice.v1.DeleteResponse
-	(*v1.TouchResponse)(nil),              // 92: cacheservice.v1.TouchResponse
-	(*v1.IncrementResponse)(nil),          // 93: cacheservice.v1.IncrementResponse
-	(*v1.RateLimitResponse)(nil),          // 94: cacheservice.v1.RateLimitResponse
-	(*v1.Invalidation)(nil),               // 95: cacheservice.v1.Invalidation
-	(*v1.Heartbeat)(nil),                  // 96: cacheservice.v1.Heartbeat
-	(*v1.Gap)(nil),                        // 97: cacheservice.v1.Gap
-	(*v1.RankRange)(nil),                  // 98: cacheservice.v1.RankRange
-	(*v1.ScoreRange)(nil),                 // 99: cacheservice.v1.ScoreRange
-	(*v1.MemberError)(nil),                // 100: cacheservice.v1.MemberError
-	(*v1.MemberScore)(nil),                // 101: cacheservice.v1.MemberScore
-	(*v1.HashField)(nil),                  // 102: cacheservice.v1.HashField
-	(*v1.CollectionOptions)(nil),          // 103: cacheservice.v1.CollectionOptions
-	(*v1.CollectionState)(nil),            // 104: cacheservice.v1.CollectionState
-	(*v1.SortedSetAddRequest)(nil),        // 105: cacheservice.v1.SortedSetAddRequest
-	(*v1.SortedSetIncrementRequest)(nil),  // 106: cacheservice.v1.SortedSetIncrementRequest
-	(*v1.SortedSetRemoveRequest)(nil),     // 107: cacheservice.v1.SortedSetRemoveRequest
-	(*v1.HashSetRequest)(nil),             // 108: cacheservice.v1.HashSetRequest
-	(*v1.HashRemoveRequest)(nil),          // 109: cacheservice.v1.HashRemoveRequest
-	(*v1.HashIncrementRequest)(nil),       // 110: cacheservice.v1.HashIncrementRequest
-	(*v1.ListPushRequest)(nil),            // 111: cacheservice.v1.ListPushRequest
-	(*v1.SetAddRequest)(nil),              // 112: cacheservice.v1.SetAddRequest
-	(*v1.SetRemoveRequest)(nil),           // 113: cacheservice.v1.SetRemoveRequest
-	(*v1.SetCombineRequest)(nil),          // 114: cacheservice.v1.SetCombineRequest
-	(*v1.SortedSetAddResponse)(nil),       // 115: cacheservice.v1.SortedSetAddResponse
-	(*v1.SortedSetIncrementResponse)(nil), // 116: cacheservice.v1.SortedSetIncrementResponse
-	(*v1.SortedSetRemoveResponse)(nil),    // 117: cacheservice.v1.SortedSetRemoveResponse
-	(*v1.HashSetResponse)(nil),            // 118: cacheservice.v1.HashSetResponse
-	(*v1.HashRemoveResponse)(nil),         // 119: cacheservice.v1.HashRemoveResponse
-	(*v1.HashIncrementResponse)(nil),      // 120: cacheservice.v1.HashIncrementResponse
-	(*v1.ListPushResponse)(nil),           // 121: cacheservice.v1.ListPushResponse
-	(*v1.SetAddResponse)(nil),             // 122: cacheservice.v1.SetAddResponse
-	(*v1.SetRemoveResponse)(nil),          // 123: cacheservice.v1.SetRemoveResponse
-	(*v1.SetCombineResponse)(nil),         // 124: cacheservice.v1.SetCombineResponse
-	(*v1.ScanRequest)(nil),                // 125: cacheservice.v1.ScanRequest
+	(UncachedReason)(0),                   // 2: cacheservice.driver.v1.UncachedReason
+	(DeleteCause)(0),                      // 3: cacheservice.driver.v1.DeleteCause
+	(FlatKind)(0),                         // 4: cacheservice.driver.v1.FlatKind
+	(*LeaseOptions)(nil),                  // 5: cacheservice.driver.v1.LeaseOptions
+	(*LoadFailure)(nil),                   // 6: cacheservice.driver.v1.LoadFailure
+	(*GetRequest)(nil),                    // 7: cacheservice.driver.v1.GetRequest
+	(*GetResponse)(nil),                   // 8: cacheservice.driver.v1.GetResponse
+	(*SetRequest)(nil),                    // 9: cacheservice.driver.v1.SetRequest
+	(*Upload)(nil),                        // 10: cacheservice.driver.v1.Upload
+	(*SetResponse)(nil),                   // 11: cacheservice.driver.v1.SetResponse
+	(*ReleaseLeaseRequest)(nil),           // 12: cacheservice.driver.v1.ReleaseLeaseRequest
+	(*UncachedReport)(nil),                // 13: cacheservice.driver.v1.UncachedReport
+	(*Verification)(nil),                  // 14: cacheservice.driver.v1.Verification
+	(*ReleaseLeaseResponse)(nil),          // 15: cacheservice.driver.v1.ReleaseLeaseResponse
+	(*HeldLease)(nil),                     // 16: cacheservice.driver.v1.HeldLease
+	(*RenewLeasesRequest)(nil),            // 17: cacheservice.driver.v1.RenewLeasesRequest
+	(*RenewLeasesResponse)(nil),           // 18: cacheservice.driver.v1.RenewLeasesResponse
+	(*DeleteRequest)(nil),                 // 19: cacheservice.driver.v1.DeleteRequest
+	(*BatchGetRequest)(nil),               // 20: cacheservice.driver.v1.BatchGetRequest
+	(*GetResult)(nil),                     // 21: cacheservice.driver.v1.GetResult
+	(*BatchGetResponse)(nil),              // 22: cacheservice.driver.v1.BatchGetResponse
+	(*BatchSetRequest)(nil),               // 23: cacheservice.driver.v1.BatchSetRequest
+	(*SetResult)(nil),                     // 24: cacheservice.driver.v1.SetResult
+	(*BatchSetResponse)(nil),              // 25: cacheservice.driver.v1.BatchSetResponse
+	(*GetColumns)(nil),                    // 26: cacheservice.driver.v1.GetColumns
+	(*SetColumns)(nil),                    // 27: cacheservice.driver.v1.SetColumns
+	(*DeleteColumns)(nil),                 // 28: cacheservice.driver.v1.DeleteColumns
+	(*KeyOperation)(nil),                  // 29: cacheservice.driver.v1.KeyOperation
+	(*KeyOperations)(nil),                 // 30: cacheservice.driver.v1.KeyOperations
+	(*FlatRequest)(nil),                   // 31: cacheservice.driver.v1.FlatRequest
+	(*FlatResponse)(nil),                  // 32: cacheservice.driver.v1.FlatResponse
+	(*ExchangeRequest)(nil),               // 33: cacheservice.driver.v1.ExchangeRequest
+	(*GetResultColumns)(nil),              // 34: cacheservice.driver.v1.GetResultColumns
+	(*LeaseAt)(nil),                       // 35: cacheservice.driver.v1.LeaseAt
+	(*TicketAt)(nil),                      // 36: cacheservice.driver.v1.TicketAt
+	(*LoadFailureAt)(nil),                 // 37: cacheservice.driver.v1.LoadFailureAt
+	(*SetResultColumns)(nil),              // 38: cacheservice.driver.v1.SetResultColumns
+	(*DeleteResultColumns)(nil),           // 39: cacheservice.driver.v1.DeleteResultColumns
+	(*KeyResult)(nil),                     // 40: cacheservice.driver.v1.KeyResult
+	(*KeyResults)(nil),                    // 41: cacheservice.driver.v1.KeyResults
+	(*ExchangeError)(nil),                 // 42: cacheservice.driver.v1.ExchangeError
+	(*ExchangeResponse)(nil),              // 43: cacheservice.driver.v1.ExchangeResponse
+	(*HoldRequest)(nil),                   // 44: cacheservice.driver.v1.HoldRequest
+	(*CopyUse)(nil),                       // 45: cacheservice.driver.v1.CopyUse
+	(*HoldResponse)(nil),                  // 46: cacheservice.driver.v1.HoldResponse
+	(*Recall)(nil),                        // 47: cacheservice.driver.v1.Recall
+	(*Copy)(nil),                          // 48: cacheservice.driver.v1.Copy
+	(*TrackRequest)(nil),                  // 49: cacheservice.driver.v1.TrackRequest
+	(*TrackResponse)(nil),                 // 50: cacheservice.driver.v1.TrackResponse
+	(*Changes)(nil),                       // 51: cacheservice.driver.v1.Changes
+	(*WatchRequest)(nil),                  // 52: cacheservice.driver.v1.WatchRequest
+	(*WatchResponse)(nil),                 // 53: cacheservice.driver.v1.WatchResponse
+	(*EntryInfo)(nil),                     // 54: cacheservice.driver.v1.EntryInfo
+	(*ScanResponse)(nil),                  // 55: cacheservice.driver.v1.ScanResponse
+	(*Piece)(nil),                         // 56: cacheservice.driver.v1.Piece
+	(*ExportRequest)(nil),                 // 57: cacheservice.driver.v1.ExportRequest
+	(*ExportColumn)(nil),                  // 58: cacheservice.driver.v1.ExportColumn
+	(*ExportResponse)(nil),                // 59: cacheservice.driver.v1.ExportResponse
+	(*RevokeRequest)(nil),                 // 60: cacheservice.driver.v1.RevokeRequest
+	(*RevokeResponse)(nil),                // 61: cacheservice.driver.v1.RevokeResponse
+	(*CopyTerms)(nil),                     // 62: cacheservice.driver.v1.CopyTerms
+	(*SortedSetRangeRequest)(nil),         // 63: cacheservice.driver.v1.SortedSetRangeRequest
+	(*SortedSetRangeResponse)(nil),        // 64: cacheservice.driver.v1.SortedSetRangeResponse
+	(*SortedSetScoresRequest)(nil),        // 65: cacheservice.driver.v1.SortedSetScoresRequest
+	(*SortedSetScoresResponse)(nil),       // 66: cacheservice.driver.v1.SortedSetScoresResponse
+	(*HashGetRequest)(nil),                // 67: cacheservice.driver.v1.HashGetRequest
+	(*HashGetResponse)(nil),               // 68: cacheservice.driver.v1.HashGetResponse
+	(*ListPopRequest)(nil),                // 69: cacheservice.driver.v1.ListPopRequest
+	(*ListPopResponse)(nil),               // 70: cacheservice.driver.v1.ListPopResponse
+	(*ListRangeRequest)(nil),              // 71: cacheservice.driver.v1.ListRangeRequest
+	(*ListRangeResponse)(nil),             // 72: cacheservice.driver.v1.ListRangeResponse
+	(*SetContainsRequest)(nil),            // 73: cacheservice.driver.v1.SetContainsRequest
+	(*SetContainsResponse)(nil),           // 74: cacheservice.driver.v1.SetContainsResponse
+	(*SetMembersRequest)(nil),             // 75: cacheservice.driver.v1.SetMembersRequest
+	(*SetMembersResponse)(nil),            // 76: cacheservice.driver.v1.SetMembersResponse
+	(*CollectionOperation)(nil),           // 77: cacheservice.driver.v1.CollectionOperation
+	(*CollectionResult)(nil),              // 78: cacheservice.driver.v1.CollectionResult
+	nil,                                   // 79: cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
+	nil,                                   // 80: cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
+	(v1.ErrorKind)(0),                     // 81: cacheservice.v1.ErrorKind
+	(v1.ReadPreference)(0),                // 82: cacheservice.v1.ReadPreference
+	(v1.GetOutcome)(0),                    // 83: cacheservice.v1.GetOutcome
+	(*v1.Attempt)(nil),                    // 84: cacheservice.v1.Attempt
+	(v1.LockKind)(0),                      // 85: cacheservice.v1.LockKind
+	(v1.SetOutcome)(0),                    // 86: cacheservice.v1.SetOutcome
+	(v1.ReleaseLeaseOutcome)(0),           // 87: cacheservice.v1.ReleaseLeaseOutcome
+	(*status.Status)(nil),                 // 88: google.rpc.Status
+	(*v1.TouchRequest)(nil),               // 89: cacheservice.v1.TouchRequest
+	(*v1.IncrementRequest)(nil),           // 90: cacheservice.v1.IncrementRequest
+	(*v1.RateLimitRequest)(nil),           // 91: cacheservice.v1.RateLimitRequest
+	(v1.DeleteOutcome)(0),                 // 92: cacheservice.v1.DeleteOutcome
+	(*v1.DeleteResponse)(nil),             // 93: cacheservice.v1.DeleteResponse
+	(*v1.TouchResponse)(nil),              // 94: cacheservice.v1.TouchResponse
+	(*v1.IncrementResponse)(nil),          // 95: cacheservice.v1.IncrementResponse
+	(*v1.RateLimitResponse)(nil),          // 96: cacheservice.v1.RateLimitResponse
+	(*v1.Invalidation)(nil),               // 97: cacheservice.v1.Invalidation
+	(*v1.Heartbeat)(nil),                  // 98: cacheservice.v1.Heartbeat
+	(*v1.Gap)(nil),                        // 99: cacheservice.v1.Gap
+	(*v1.RankRange)(nil),                  // 100: cacheservice.v1.RankRange
+	(*v1.ScoreRange)(nil),                 // 101: cacheservice.v1.ScoreRange
+	(*v1.MemberError)(nil),                // 102: cacheservice.v1.MemberError
+	(*v1.MemberScore)(nil),                // 103: cacheservice.v1.MemberScore
+	(*v1.HashField)(nil),                  // 104: cacheservice.v1.HashField
+	(*v1.CollectionOptions)(nil),          // 105: cacheservice.v1.CollectionOptions
+	(*v1.CollectionState)(nil),            // 106: cacheservice.v1.CollectionState
+	(*v1.SortedSetAddRequest)(nil),        // 107: cacheservice.v1.SortedSetAddRequest
+	(*v1.SortedSetIncrementRequest)(nil),  // 108: cacheservice.v1.SortedSetIncrementRequest
+	(*v1.SortedSetRemoveRequest)(nil),     // 109: cacheservice.v1.SortedSetRemoveRequest
+	(*v1.HashSetRequest)(nil),             // 110: cacheservice.v1.HashSetRequest
+	(*v1.HashRemoveRequest)(nil),          // 111: cacheservice.v1.HashRemoveRequest
+	(*v1.HashIncrementRequest)(nil),       // 112: cacheservice.v1.HashIncrementRequest
+	(*v1.ListPushRequest)(nil),            // 113: cacheservice.v1.ListPushRequest
+	(*v1.SetAddRequest)(nil),              // 114: cacheservice.v1.SetAddRequest
+	(*v1.SetRemoveRequest)(nil),           // 115: cacheservice.v1.SetRemoveRequest
+	(*v1.SetCombineRequest)(nil),          // 116: cacheservice.v1.SetCombineRequest
+	(*v1.SortedSetAddResponse)(nil),       // 117: cacheservice.v1.SortedSetAddResponse
+	(*v1.SortedSetIncrementResponse)(nil), // 118: cacheservice.v1.SortedSetIncrementResponse
+	(*v1.SortedSetRemoveResponse)(nil),    // 119: cacheservice.v1.SortedSetRemoveResponse
+	(*v1.HashSetResponse)(nil),            // 120: cacheservice.v1.HashSetResponse
+	(*v1.HashRemoveResponse)(nil),         // 121: cacheservice.v1.HashRemoveResponse
+	(*v1.HashIncrementResponse)(nil),      // 122: cacheservice.v1.HashIncrementResponse
+	(*v1.ListPushResponse)(nil),           // 123: cacheservice.v1.ListPushResponse
+	(*v1.SetAddResponse)(nil),             // 124: cacheservice.v1.SetAddResponse
+	(*v1.SetRemoveResponse)(nil),          // 125: cacheservice.v1.SetRemoveResponse
+	(*v1.SetCombineResponse)(nil),         // 126: cacheservice.v1.SetCombineResponse
+	(*v1.ScanRequest)(nil),                // 127: cacheservice.v1.ScanRequest
 }
 var file_cacheservice_driver_v1_driver_proto_depIdxs = []int32{
-	79,  // 0: cacheservice.driver.v1.LoadFailure.error_kind:type_name -> cacheservice.v1.ErrorKind
-	80,  // 1: cacheservice.driver.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 2: cacheservice.driver.v1.GetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	81,  // 3: cacheservice.driver.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
+	81,  // 0: cacheservice.driver.v1.LoadFailure.error_kind:type_name -> cacheservice.v1.ErrorKind
+	82,  // 1: cacheservice.driver.v1.GetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	5,   // 2: cacheservice.driver.v1.GetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	83,  // 3: cacheservice.driver.v1.GetResponse.outcome:type_name -> cacheservice.v1.GetOutcome
 	0,   // 4: cacheservice.driver.v1.GetResponse.awaited_load:type_name -> cacheservice.driver.v1.AwaitedLoad
-	5,   // 5: cacheservice.driver.v1.GetResponse.load_failure:type_name -> cacheservice.driver.v1.LoadFailure
-	82,  // 6: cacheservice.driver.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
-	83,  // 7: cacheservice.driver.v1.SetRequest.lock:type_name -> cacheservice.v1.LockKind
-	9,   // 8: cacheservice.driver.v1.SetRequest.upload:type_name -> cacheservice.driver.v1.Upload
-	84,  // 9: cacheservice.driver.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
+	6,   // 5: cacheservice.driver.v1.GetResponse.load_failure:type_name -> cacheservice.driver.v1.LoadFailure
+	84,  // 6: cacheservice.driver.v1.SetRequest.attempt:type_name -> cacheservice.v1.Attempt
+	85,  // 7: cacheservice.driver.v1.SetRequest.lock:type_name -> cacheservice.v1.LockKind
+	10,  // 8: cacheservice.driver.v1.SetRequest.upload:type_name -> cacheservice.driver.v1.Upload
+	86,  // 9: cacheservice.driver.v1.SetResponse.outcome:type_name -> cacheservice.v1.SetOutcome
 	1,   // 10: cacheservice.driver.v1.SetResponse.reason:type_name -> cacheservice.driver.v1.NotStoredReason
-	79,  // 11: cacheservice.driver.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
-	12,  // 12: cacheservice.driver.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.driver.v1.Verification
-	85,  // 13: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
-	7,   // 14: cacheservice.driver.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.driver.v1.GetResponse
-	14,  // 15: cacheservice.driver.v1.RenewLeasesRequest.leases:type_name -> cacheservice.driver.v1.HeldLease
-	82,  // 16: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
-	2,   // 17: cacheservice.driver.v1.DeleteRequest.cause:type_name -> cacheservice.driver.v1.DeleteCause
-	80,  // 18: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 19: cacheservice.driver.v1.BatchGetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	7,   // 20: cacheservice.driver.v1.GetResult.response:type_name -> cacheservice.driver.v1.GetResponse
-	86,  // 21: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
-	19,  // 22: cacheservice.driver.v1.BatchGetResponse.results:type_name -> cacheservice.driver.v1.GetResult
-	8,   // 23: cacheservice.driver.v1.BatchSetRequest.requests:type_name -> cacheservice.driver.v1.SetRequest
-	10,  // 24: cacheservice.driver.v1.SetResult.response:type_name -> cacheservice.driver.v1.SetResponse
-	86,  // 25: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
-	22,  // 26: cacheservice.driver.v1.BatchSetResponse.results:type_name -> cacheservice.driver.v1.SetResult
-	80,  // 27: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
-	4,   // 28: cacheservice.driver.v1.GetColumns.lease:type_name -> cacheservice.driver.v1.LeaseOptions
-	6,   // 29: cacheservice.driver.v1.KeyOperation.get:type_name -> cacheservice.driver.v1.GetRequest
-	8,   // 30: cacheservice.driver.v1.KeyOperation.set:type_name -> cacheservice.driver.v1.SetRequest
-	17,  // 31: cacheservice.driver.v1.KeyOperation.delete:type_name -> cacheservice.driver.v1.DeleteRequest
-	87,  // 32: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
-	88,  // 33: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
-	11,  // 34: cacheservice.driver.v1.KeyOperation.release:type_name -> cacheservice.driver.v1.ReleaseLeaseRequest
-	14,  // 35: cacheservice.driver.v1.KeyOperation.renew:type_name -> cacheservice.driver.v1.HeldLease
-	75,  // 36: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
-	89,  // 37: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
-	58,  // 38: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
-	27,  // 39: cacheservice.driver.v1.KeyOperations.operations:type_name -> cacheservice.driver.v1.KeyOperation
-	3,   // 40: cacheservice.driver.v1.FlatRequest.kind:type_name -> cacheservice.driver.v1.FlatKind
-	24,  // 41: cacheservice.driver.v1.ExchangeRequest.get:type_name -> cacheservice.driver.v1.GetColumns
-	25,  // 42: cacheservice.driver.v1.ExchangeRequest.set:type_name -> cacheservice.driver.v1.SetColumns
-	26,  // 43: cacheservice.driver.v1.ExchangeRequest.delete:type_name -> cacheservice.driver.v1.DeleteColumns
-	28,  // 44: cacheservice.driver.v1.ExchangeRequest.operations:type_name -> cacheservice.driver.v1.KeyOperations
-	29,  // 45: cacheservice.driver.v1.ExchangeRequest.flat:type_name -> cacheservice.driver.v1.FlatRequest
-	47,  // 46: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
-	31,  // 47: cacheservice.driver.v1.ExchangeRequest.more:type_name -> cacheservice.driver.v1.ExchangeRequest
-	82,  // 48: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
-	81,  // 49: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
-	33,  // 50: cacheservice.driver.v1.GetResultColumns.leases:type_name -> cacheservice.driver.v1.LeaseAt
-	35,  // 51: cacheservice.driver.v1.GetResultColumns.load_failures:type_name -> cacheservice.driver.v1.LoadFailureAt
-	34,  // 52: cacheservice.driver.v1.GetResultColumns.tickets:type_name -> cacheservice.driver.v1.TicketAt
-	5,   // 53: cacheservice.driver.v1.LoadFailureAt.failure:type_name -> cacheservice.driver.v1.LoadFailure
-	90,  // 54: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
-	7,   // 55: cacheservice.driver.v1.KeyResult.get:type_name -> cacheservice.driver.v1.GetResponse
-	10,  // 56: cacheservice.driver.v1.KeyResult.set:type_name -> cacheservice.driver.v1.SetResponse
-	91,  // 57: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
-	92,  // 58: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
-	93,  // 59: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
-	13,  // 60: cacheservice.driver.v1.KeyResult.release:type_name -> cacheservice.driver.v1.ReleaseLeaseResponse
-	76,  // 61: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
-	94,  // 62: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
-	59,  // 63: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
-	38,  // 64: cacheservice.driver.v1.KeyResults.results:type_name -> cacheservice.driver.v1.KeyResult
-	86,  // 65: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
-	32,  // 66: cacheservice.driver.v1.ExchangeResponse.get:type_name -> cacheservice.driver.v1.GetResultColumns
-	36,  // 67: cacheservice.driver.v1.ExchangeResponse.set:type_name -> cacheservice.driver.v1.SetResultColumns
-	37,  // 68: cacheservice.driver.v1.ExchangeResponse.delete:type_name -> cacheservice.driver.v1.DeleteResultColumns
-	39,  // 69: cacheservice.driver.v1.ExchangeResponse.operations:type_name -> cacheservice.driver.v1.KeyResults
-	30,  // 70: cacheservice.driver.v1.ExchangeResponse.flat:type_name -> cacheservice.driver.v1.FlatResponse
-	48,  // 71: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
-	40,  // 72: cacheservice.driver.v1.ExchangeResponse.errors:type_name -> cacheservice.driver.v1.ExchangeError
-	86,  // 73: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
-	49,  // 74: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
-	27,  // 75: cacheservice.driver.v1.HoldRequest.reads:type_name -> cacheservice.driver.v1.KeyOperation
-	43,  // 76: cacheservice.driver.v1.HoldRequest.uses:type_name -> cacheservice.driver.v1.CopyUse
-	45,  // 77: cacheservice.driver.v1.HoldResponse.recall:type_name -> cacheservice.driver.v1.Recall
-	46,  // 78: cacheservice.driver.v1.HoldResponse.copies:type_name -> cacheservice.driver.v1.Copy
-	38,  // 79: cacheservice.driver.v1.Copy.result:type_name -> cacheservice.driver.v1.KeyResult
-	77,  // 80: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
-	95,  // 81: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
-	96,  // 82: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
-	97,  // 83: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
-	78,  // 84: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
-	54,  // 85: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
-	52,  // 86: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
-	56,  // 87: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
-	54,  // 88: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
-	98,  // 89: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
-	99,  // 90: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
-	100, // 91: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
-	60,  // 92: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	101, // 93: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
-	60,  // 94: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	102, // 95: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
-	60,  // 96: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	103, // 97: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
-	104, // 98: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
-	60,  // 99: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	60,  // 100: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	60,  // 101: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
-	105, // 102: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
-	106, // 103: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
-	107, // 104: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
-	61,  // 105: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
-	63,  // 106: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
-	108, // 107: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
-	65,  // 108: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
-	109, // 109: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
-	110, // 110: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
-	111, // 111: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
-	67,  // 112: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
-	69,  // 113: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
-	112, // 114: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
-	113, // 115: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
-	71,  // 116: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
-	73,  // 117: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
-	114, // 118: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
-	115, // 119: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
-	116, // 120: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
-	117, // 121: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
-	62,  // 122: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
-	64,  // 123: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
-	118, // 124: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
-	66,  // 125: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
-	119, // 126: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
-	120, // 127: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
-	121, // 128: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
-	68,  // 129: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
-	70,  // 130: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
-	122, // 131: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
-	123, // 132: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
-	72,  // 133: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
-	74,  // 134: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
-	124, // 135: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
-	31,  // 136: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
-	42,  // 137: cacheservice.driver.v1.DriverService.Hold:input_type -> cacheservice.driver.v1.HoldRequest
-	15,  // 138: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
-	58,  // 139: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
-	55,  // 140: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
-	6,   // 141: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
-	8,   // 142: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
-	17,  // 143: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
-	11,  // 144: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
-	18,  // 145: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
-	21,  // 146: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
-	125, // 147: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
-	50,  // 148: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
-	67,  // 149: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
-	61,  // 150: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
-	63,  // 151: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
-	65,  // 152: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
-	69,  // 153: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
-	71,  // 154: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
-	73,  // 155: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
-	41,  // 156: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
-	44,  // 157: cacheservice.driver.v1.DriverService.Hold:output_type -> cacheservice.driver.v1.HoldResponse
-	16,  // 158: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
-	59,  // 159: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
-	57,  // 160: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
-	7,   // 161: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
-	10,  // 162: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
-	91,  // 163: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
-	13,  // 164: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
-	20,  // 165: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
-	23,  // 166: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
-	53,  // 167: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
-	51,  // 168: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
-	68,  // 169: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
-	62,  // 170: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
-	64,  // 171: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
-	66,  // 172: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
-	70,  // 173: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
-	72,  // 174: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
-	74,  // 175: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
-	156, // [156:176] is the sub-list for method output_type
-	136, // [136:156] is the sub-list for method input_type
-	136, // [136:136] is the sub-list for extension type_name
-	136, // [136:136] is the sub-list for extension extendee
-	0,   // [0:136] is the sub-list for field type_name
+	81,  // 11: cacheservice.driver.v1.ReleaseLeaseRequest.error_kind:type_name -> cacheservice.v1.ErrorKind
+	14,  // 12: cacheservice.driver.v1.ReleaseLeaseRequest.verification:type_name -> cacheservice.driver.v1.Verification
+	13,  // 13: cacheservice.driver.v1.ReleaseLeaseRequest.uncached:type_name -> cacheservice.driver.v1.UncachedReport
+	2,   // 14: cacheservice.driver.v1.UncachedReport.reason:type_name -> cacheservice.driver.v1.UncachedReason
+	87,  // 15: cacheservice.driver.v1.ReleaseLeaseResponse.outcome:type_name -> cacheservice.v1.ReleaseLeaseOutcome
+	8,   // 16: cacheservice.driver.v1.ReleaseLeaseResponse.fallback:type_name -> cacheservice.driver.v1.GetResponse
+	16,  // 17: cacheservice.driver.v1.RenewLeasesRequest.leases:type_name -> cacheservice.driver.v1.HeldLease
+	84,  // 18: cacheservice.driver.v1.DeleteRequest.attempt:type_name -> cacheservice.v1.Attempt
+	3,   // 19: cacheservice.driver.v1.DeleteRequest.cause:type_name -> cacheservice.driver.v1.DeleteCause
+	82,  // 20: cacheservice.driver.v1.BatchGetRequest.read_preference:type_name -> cacheservice.v1.ReadPreference
+	5,   // 21: cacheservice.driver.v1.BatchGetRequest.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	8,   // 22: cacheservice.driver.v1.GetResult.response:type_name -> cacheservice.driver.v1.GetResponse
+	88,  // 23: cacheservice.driver.v1.GetResult.error:type_name -> google.rpc.Status
+	21,  // 24: cacheservice.driver.v1.BatchGetResponse.results:type_name -> cacheservice.driver.v1.GetResult
+	9,   // 25: cacheservice.driver.v1.BatchSetRequest.requests:type_name -> cacheservice.driver.v1.SetRequest
+	11,  // 26: cacheservice.driver.v1.SetResult.response:type_name -> cacheservice.driver.v1.SetResponse
+	88,  // 27: cacheservice.driver.v1.SetResult.error:type_name -> google.rpc.Status
+	24,  // 28: cacheservice.driver.v1.BatchSetResponse.results:type_name -> cacheservice.driver.v1.SetResult
+	82,  // 29: cacheservice.driver.v1.GetColumns.read_preference:type_name -> cacheservice.v1.ReadPreference
+	5,   // 30: cacheservice.driver.v1.GetColumns.lease:type_name -> cacheservice.driver.v1.LeaseOptions
+	7,   // 31: cacheservice.driver.v1.KeyOperation.get:type_name -> cacheservice.driver.v1.GetRequest
+	9,   // 32: cacheservice.driver.v1.KeyOperation.set:type_name -> cacheservice.driver.v1.SetRequest
+	19,  // 33: cacheservice.driver.v1.KeyOperation.delete:type_name -> cacheservice.driver.v1.DeleteRequest
+	89,  // 34: cacheservice.driver.v1.KeyOperation.touch:type_name -> cacheservice.v1.TouchRequest
+	90,  // 35: cacheservice.driver.v1.KeyOperation.increment:type_name -> cacheservice.v1.IncrementRequest
+	12,  // 36: cacheservice.driver.v1.KeyOperation.release:type_name -> cacheservice.driver.v1.ReleaseLeaseRequest
+	16,  // 37: cacheservice.driver.v1.KeyOperation.renew:type_name -> cacheservice.driver.v1.HeldLease
+	77,  // 38: cacheservice.driver.v1.KeyOperation.collection:type_name -> cacheservice.driver.v1.CollectionOperation
+	91,  // 39: cacheservice.driver.v1.KeyOperation.rate_limit:type_name -> cacheservice.v1.RateLimitRequest
+	60,  // 40: cacheservice.driver.v1.KeyOperation.revoke:type_name -> cacheservice.driver.v1.RevokeRequest
+	29,  // 41: cacheservice.driver.v1.KeyOperations.operations:type_name -> cacheservice.driver.v1.KeyOperation
+	4,   // 42: cacheservice.driver.v1.FlatRequest.kind:type_name -> cacheservice.driver.v1.FlatKind
+	26,  // 43: cacheservice.driver.v1.ExchangeRequest.get:type_name -> cacheservice.driver.v1.GetColumns
+	27,  // 44: cacheservice.driver.v1.ExchangeRequest.set:type_name -> cacheservice.driver.v1.SetColumns
+	28,  // 45: cacheservice.driver.v1.ExchangeRequest.delete:type_name -> cacheservice.driver.v1.DeleteColumns
+	30,  // 46: cacheservice.driver.v1.ExchangeRequest.operations:type_name -> cacheservice.driver.v1.KeyOperations
+	31,  // 47: cacheservice.driver.v1.ExchangeRequest.flat:type_name -> cacheservice.driver.v1.FlatRequest
+	49,  // 48: cacheservice.driver.v1.ExchangeRequest.track:type_name -> cacheservice.driver.v1.TrackRequest
+	33,  // 49: cacheservice.driver.v1.ExchangeRequest.more:type_name -> cacheservice.driver.v1.ExchangeRequest
+	84,  // 50: cacheservice.driver.v1.ExchangeRequest.attempt:type_name -> cacheservice.v1.Attempt
+	83,  // 51: cacheservice.driver.v1.GetResultColumns.outcomes:type_name -> cacheservice.v1.GetOutcome
+	35,  // 52: cacheservice.driver.v1.GetResultColumns.leases:type_name -> cacheservice.driver.v1.LeaseAt
+	37,  // 53: cacheservice.driver.v1.GetResultColumns.load_failures:type_name -> cacheservice.driver.v1.LoadFailureAt
+	36,  // 54: cacheservice.driver.v1.GetResultColumns.tickets:type_name -> cacheservice.driver.v1.TicketAt
+	6,   // 55: cacheservice.driver.v1.LoadFailureAt.failure:type_name -> cacheservice.driver.v1.LoadFailure
+	92,  // 56: cacheservice.driver.v1.DeleteResultColumns.outcomes:type_name -> cacheservice.v1.DeleteOutcome
+	8,   // 57: cacheservice.driver.v1.KeyResult.get:type_name -> cacheservice.driver.v1.GetResponse
+	11,  // 58: cacheservice.driver.v1.KeyResult.set:type_name -> cacheservice.driver.v1.SetResponse
+	93,  // 59: cacheservice.driver.v1.KeyResult.delete:type_name -> cacheservice.v1.DeleteResponse
+	94,  // 60: cacheservice.driver.v1.KeyResult.touch:type_name -> cacheservice.v1.TouchResponse
+	95,  // 61: cacheservice.driver.v1.KeyResult.increment:type_name -> cacheservice.v1.IncrementResponse
+	15,  // 62: cacheservice.driver.v1.KeyResult.release:type_name -> cacheservice.driver.v1.ReleaseLeaseResponse
+	78,  // 63: cacheservice.driver.v1.KeyResult.collection:type_name -> cacheservice.driver.v1.CollectionResult
+	96,  // 64: cacheservice.driver.v1.KeyResult.rate_limit:type_name -> cacheservice.v1.RateLimitResponse
+	61,  // 65: cacheservice.driver.v1.KeyResult.revoke:type_name -> cacheservice.driver.v1.RevokeResponse
+	40,  // 66: cacheservice.driver.v1.KeyResults.results:type_name -> cacheservice.driver.v1.KeyResult
+	88,  // 67: cacheservice.driver.v1.ExchangeError.status:type_name -> google.rpc.Status
+	34,  // 68: cacheservice.driver.v1.ExchangeResponse.get:type_name -> cacheservice.driver.v1.GetResultColumns
+	38,  // 69: cacheservice.driver.v1.ExchangeResponse.set:type_name -> cacheservice.driver.v1.SetResultColumns
+	39,  // 70: cacheservice.driver.v1.ExchangeResponse.delete:type_name -> cacheservice.driver.v1.DeleteResultColumns
+	41,  // 71: cacheservice.driver.v1.ExchangeResponse.operations:type_name -> cacheservice.driver.v1.KeyResults
+	32,  // 72: cacheservice.driver.v1.ExchangeResponse.flat:type_name -> cacheservice.driver.v1.FlatResponse
+	50,  // 73: cacheservice.driver.v1.ExchangeResponse.track:type_name -> cacheservice.driver.v1.TrackResponse
+	42,  // 74: cacheservice.driver.v1.ExchangeResponse.errors:type_name -> cacheservice.driver.v1.ExchangeError
+	88,  // 75: cacheservice.driver.v1.ExchangeResponse.refused:type_name -> google.rpc.Status
+	51,  // 76: cacheservice.driver.v1.ExchangeResponse.changes:type_name -> cacheservice.driver.v1.Changes
+	29,  // 77: cacheservice.driver.v1.HoldRequest.reads:type_name -> cacheservice.driver.v1.KeyOperation
+	45,  // 78: cacheservice.driver.v1.HoldRequest.uses:type_name -> cacheservice.driver.v1.CopyUse
+	47,  // 79: cacheservice.driver.v1.HoldResponse.recall:type_name -> cacheservice.driver.v1.Recall
+	48,  // 80: cacheservice.driver.v1.HoldResponse.copies:type_name -> cacheservice.driver.v1.Copy
+	40,  // 81: cacheservice.driver.v1.Copy.result:type_name -> cacheservice.driver.v1.KeyResult
+	79,  // 82: cacheservice.driver.v1.TrackResponse.strict_namespaces:type_name -> cacheservice.driver.v1.TrackResponse.StrictNamespacesEntry
+	97,  // 83: cacheservice.driver.v1.WatchResponse.invalidation:type_name -> cacheservice.v1.Invalidation
+	98,  // 84: cacheservice.driver.v1.WatchResponse.heartbeat:type_name -> cacheservice.v1.Heartbeat
+	99,  // 85: cacheservice.driver.v1.WatchResponse.gap:type_name -> cacheservice.v1.Gap
+	80,  // 86: cacheservice.driver.v1.WatchResponse.strict_namespaces:type_name -> cacheservice.driver.v1.WatchResponse.StrictNamespacesEntry
+	56,  // 87: cacheservice.driver.v1.EntryInfo.piece:type_name -> cacheservice.driver.v1.Piece
+	54,  // 88: cacheservice.driver.v1.ScanResponse.entries:type_name -> cacheservice.driver.v1.EntryInfo
+	58,  // 89: cacheservice.driver.v1.ExportResponse.columns:type_name -> cacheservice.driver.v1.ExportColumn
+	56,  // 90: cacheservice.driver.v1.ExportResponse.piece:type_name -> cacheservice.driver.v1.Piece
+	100, // 91: cacheservice.driver.v1.SortedSetRangeRequest.ranks:type_name -> cacheservice.v1.RankRange
+	101, // 92: cacheservice.driver.v1.SortedSetRangeRequest.scores:type_name -> cacheservice.v1.ScoreRange
+	102, // 93: cacheservice.driver.v1.SortedSetRangeResponse.errors:type_name -> cacheservice.v1.MemberError
+	62,  // 94: cacheservice.driver.v1.SortedSetRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	103, // 95: cacheservice.driver.v1.SortedSetScoresResponse.scores:type_name -> cacheservice.v1.MemberScore
+	62,  // 96: cacheservice.driver.v1.SortedSetScoresResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	104, // 97: cacheservice.driver.v1.HashGetResponse.fields:type_name -> cacheservice.v1.HashField
+	62,  // 98: cacheservice.driver.v1.HashGetResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	105, // 99: cacheservice.driver.v1.ListPopRequest.options:type_name -> cacheservice.v1.CollectionOptions
+	106, // 100: cacheservice.driver.v1.ListPopResponse.state:type_name -> cacheservice.v1.CollectionState
+	62,  // 101: cacheservice.driver.v1.ListRangeResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	62,  // 102: cacheservice.driver.v1.SetContainsResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	62,  // 103: cacheservice.driver.v1.SetMembersResponse.copy_terms:type_name -> cacheservice.driver.v1.CopyTerms
+	107, // 104: cacheservice.driver.v1.CollectionOperation.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddRequest
+	108, // 105: cacheservice.driver.v1.CollectionOperation.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementRequest
+	109, // 106: cacheservice.driver.v1.CollectionOperation.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveRequest
+	63,  // 107: cacheservice.driver.v1.CollectionOperation.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeRequest
+	65,  // 108: cacheservice.driver.v1.CollectionOperation.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresRequest
+	110, // 109: cacheservice.driver.v1.CollectionOperation.hash_set:type_name -> cacheservice.v1.HashSetRequest
+	67,  // 110: cacheservice.driver.v1.CollectionOperation.hash_get:type_name -> cacheservice.driver.v1.HashGetRequest
+	111, // 111: cacheservice.driver.v1.CollectionOperation.hash_remove:type_name -> cacheservice.v1.HashRemoveRequest
+	112, // 112: cacheservice.driver.v1.CollectionOperation.hash_increment:type_name -> cacheservice.v1.HashIncrementRequest
+	113, // 113: cacheservice.driver.v1.CollectionOperation.list_push:type_name -> cacheservice.v1.ListPushRequest
+	69,  // 114: cacheservice.driver.v1.CollectionOperation.list_pop:type_name -> cacheservice.driver.v1.ListPopRequest
+	71,  // 115: cacheservice.driver.v1.CollectionOperation.list_range:type_name -> cacheservice.driver.v1.ListRangeRequest
+	114, // 116: cacheservice.driver.v1.CollectionOperation.set_add:type_name -> cacheservice.v1.SetAddRequest
+	115, // 117: cacheservice.driver.v1.CollectionOperation.set_remove:type_name -> cacheservice.v1.SetRemoveRequest
+	73,  // 118: cacheservice.driver.v1.CollectionOperation.set_contains:type_name -> cacheservice.driver.v1.SetContainsRequest
+	75,  // 119: cacheservice.driver.v1.CollectionOperation.set_members:type_name -> cacheservice.driver.v1.SetMembersRequest
+	116, // 120: cacheservice.driver.v1.CollectionOperation.set_combine:type_name -> cacheservice.v1.SetCombineRequest
+	117, // 121: cacheservice.driver.v1.CollectionResult.sorted_set_add:type_name -> cacheservice.v1.SortedSetAddResponse
+	118, // 122: cacheservice.driver.v1.CollectionResult.sorted_set_increment:type_name -> cacheservice.v1.SortedSetIncrementResponse
+	119, // 123: cacheservice.driver.v1.CollectionResult.sorted_set_remove:type_name -> cacheservice.v1.SortedSetRemoveResponse
+	64,  // 124: cacheservice.driver.v1.CollectionResult.sorted_set_range:type_name -> cacheservice.driver.v1.SortedSetRangeResponse
+	66,  // 125: cacheservice.driver.v1.CollectionResult.sorted_set_scores:type_name -> cacheservice.driver.v1.SortedSetScoresResponse
+	120, // 126: cacheservice.driver.v1.CollectionResult.hash_set:type_name -> cacheservice.v1.HashSetResponse
+	68,  // 127: cacheservice.driver.v1.CollectionResult.hash_get:type_name -> cacheservice.driver.v1.HashGetResponse
+	121, // 128: cacheservice.driver.v1.CollectionResult.hash_remove:type_name -> cacheservice.v1.HashRemoveResponse
+	122, // 129: cacheservice.driver.v1.CollectionResult.hash_increment:type_name -> cacheservice.v1.HashIncrementResponse
+	123, // 130: cacheservice.driver.v1.CollectionResult.list_push:type_name -> cacheservice.v1.ListPushResponse
+	70,  // 131: cacheservice.driver.v1.CollectionResult.list_pop:type_name -> cacheservice.driver.v1.ListPopResponse
+	72,  // 132: cacheservice.driver.v1.CollectionResult.list_range:type_name -> cacheservice.driver.v1.ListRangeResponse
+	124, // 133: cacheservice.driver.v1.CollectionResult.set_add:type_name -> cacheservice.v1.SetAddResponse
+	125, // 134: cacheservice.driver.v1.CollectionResult.set_remove:type_name -> cacheservice.v1.SetRemoveResponse
+	74,  // 135: cacheservice.driver.v1.CollectionResult.set_contains:type_name -> cacheservice.driver.v1.SetContainsResponse
+	76,  // 136: cacheservice.driver.v1.CollectionResult.set_members:type_name -> cacheservice.driver.v1.SetMembersResponse
+	126, // 137: cacheservice.driver.v1.CollectionResult.set_combine:type_name -> cacheservice.v1.SetCombineResponse
+	33,  // 138: cacheservice.driver.v1.DriverService.Exchange:input_type -> cacheservice.driver.v1.ExchangeRequest
+	44,  // 139: cacheservice.driver.v1.DriverService.Hold:input_type -> cacheservice.driver.v1.HoldRequest
+	17,  // 140: cacheservice.driver.v1.DriverService.RenewLeases:input_type -> cacheservice.driver.v1.RenewLeasesRequest
+	60,  // 141: cacheservice.driver.v1.DriverService.Revoke:input_type -> cacheservice.driver.v1.RevokeRequest
+	57,  // 142: cacheservice.driver.v1.DriverService.Export:input_type -> cacheservice.driver.v1.ExportRequest
+	7,   // 143: cacheservice.driver.v1.DriverService.Get:input_type -> cacheservice.driver.v1.GetRequest
+	9,   // 144: cacheservice.driver.v1.DriverService.Set:input_type -> cacheservice.driver.v1.SetRequest
+	19,  // 145: cacheservice.driver.v1.DriverService.Delete:input_type -> cacheservice.driver.v1.DeleteRequest
+	12,  // 146: cacheservice.driver.v1.DriverService.ReleaseLease:input_type -> cacheservice.driver.v1.ReleaseLeaseRequest
+	20,  // 147: cacheservice.driver.v1.DriverService.BatchGet:input_type -> cacheservice.driver.v1.BatchGetRequest
+	23,  // 148: cacheservice.driver.v1.DriverService.BatchSet:input_type -> cacheservice.driver.v1.BatchSetRequest
+	127, // 149: cacheservice.driver.v1.DriverService.Scan:input_type -> cacheservice.v1.ScanRequest
+	52,  // 150: cacheservice.driver.v1.DriverService.Watch:input_type -> cacheservice.driver.v1.WatchRequest
+	69,  // 151: cacheservice.driver.v1.CollectionDriverService.ListPop:input_type -> cacheservice.driver.v1.ListPopRequest
+	63,  // 152: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:input_type -> cacheservice.driver.v1.SortedSetRangeRequest
+	65,  // 153: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:input_type -> cacheservice.driver.v1.SortedSetScoresRequest
+	67,  // 154: cacheservice.driver.v1.CollectionDriverService.HashGet:input_type -> cacheservice.driver.v1.HashGetRequest
+	71,  // 155: cacheservice.driver.v1.CollectionDriverService.ListRange:input_type -> cacheservice.driver.v1.ListRangeRequest
+	73,  // 156: cacheservice.driver.v1.CollectionDriverService.SetContains:input_type -> cacheservice.driver.v1.SetContainsRequest
+	75,  // 157: cacheservice.driver.v1.CollectionDriverService.SetMembers:input_type -> cacheservice.driver.v1.SetMembersRequest
+	43,  // 158: cacheservice.driver.v1.DriverService.Exchange:output_type -> cacheservice.driver.v1.ExchangeResponse
+	46,  // 159: cacheservice.driver.v1.DriverService.Hold:output_type -> cacheservice.driver.v1.HoldResponse
+	18,  // 160: cacheservice.driver.v1.DriverService.RenewLeases:output_type -> cacheservice.driver.v1.RenewLeasesResponse
+	61,  // 161: cacheservice.driver.v1.DriverService.Revoke:output_type -> cacheservice.driver.v1.RevokeResponse
+	59,  // 162: cacheservice.driver.v1.DriverService.Export:output_type -> cacheservice.driver.v1.ExportResponse
+	8,   // 163: cacheservice.driver.v1.DriverService.Get:output_type -> cacheservice.driver.v1.GetResponse
+	11,  // 164: cacheservice.driver.v1.DriverService.Set:output_type -> cacheservice.driver.v1.SetResponse
+	93,  // 165: cacheservice.driver.v1.DriverService.Delete:output_type -> cacheservice.v1.DeleteResponse
+	15,  // 166: cacheservice.driver.v1.DriverService.ReleaseLease:output_type -> cacheservice.driver.v1.ReleaseLeaseResponse
+	22,  // 167: cacheservice.driver.v1.DriverService.BatchGet:output_type -> cacheservice.driver.v1.BatchGetResponse
+	25,  // 168: cacheservice.driver.v1.DriverService.BatchSet:output_type -> cacheservice.driver.v1.BatchSetResponse
+	55,  // 169: cacheservice.driver.v1.DriverService.Scan:output_type -> cacheservice.driver.v1.ScanResponse
+	53,  // 170: cacheservice.driver.v1.DriverService.Watch:output_type -> cacheservice.driver.v1.WatchResponse
+	70,  // 171: cacheservice.driver.v1.CollectionDriverService.ListPop:output_type -> cacheservice.driver.v1.ListPopResponse
+	64,  // 172: cacheservice.driver.v1.CollectionDriverService.SortedSetRange:output_type -> cacheservice.driver.v1.SortedSetRangeResponse
+	66,  // 173: cacheservice.driver.v1.CollectionDriverService.SortedSetScores:output_type -> cacheservice.driver.v1.SortedSetScoresResponse
+	68,  // 174: cacheservice.driver.v1.CollectionDriverService.HashGet:output_type -> cacheservice.driver.v1.HashGetResponse
+	72,  // 175: cacheservice.driver.v1.CollectionDriverService.ListRange:output_type -> cacheservice.driver.v1.ListRangeResponse
+	74,  // 176: cacheservice.driver.v1.CollectionDriverService.SetContains:output_type -> cacheservice.driver.v1.SetContainsResponse
+	76,  // 177: cacheservice.driver.v1.CollectionDriverService.SetMembers:output_type -> cacheservice.driver.v1.SetMembersResponse
+	158, // [158:178] is the sub-list for method output_type
+	138, // [138:158] is the sub-list for method input_type
+	138, // [138:138] is the sub-list for extension type_name
+	138, // [138:138] is the sub-list for extension extendee
+	0,   // [0:138] is the sub-list for field type_name
 }
 
 func init() { file_cacheservice_driver_v1_driver_proto_init() }
@@ -8583,18 +8760,18 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 		(*SetRequest_IfPresent)(nil),
 		(*SetRequest_IfVersion)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[13].OneofWrappers = []any{}
 	file_cacheservice_driver_v1_driver_proto_msgTypes[14].OneofWrappers = []any{}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[15].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[15].OneofWrappers = []any{}
+	file_cacheservice_driver_v1_driver_proto_msgTypes[16].OneofWrappers = []any{
 		(*GetResult_Response)(nil),
 		(*GetResult_Error)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[18].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[19].OneofWrappers = []any{
 		(*SetResult_Response)(nil),
 		(*SetResult_Error)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[20].OneofWrappers = []any{}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[23].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[21].OneofWrappers = []any{}
+	file_cacheservice_driver_v1_driver_proto_msgTypes[24].OneofWrappers = []any{
 		(*KeyOperation_Get)(nil),
 		(*KeyOperation_Set)(nil),
 		(*KeyOperation_Delete)(nil),
@@ -8606,9 +8783,9 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 		(*KeyOperation_RateLimit)(nil),
 		(*KeyOperation_Revoke)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[25].OneofWrappers = []any{}
 	file_cacheservice_driver_v1_driver_proto_msgTypes[26].OneofWrappers = []any{}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[27].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[27].OneofWrappers = []any{}
+	file_cacheservice_driver_v1_driver_proto_msgTypes[28].OneofWrappers = []any{
 		(*ExchangeRequest_Get)(nil),
 		(*ExchangeRequest_Set)(nil),
 		(*ExchangeRequest_Delete)(nil),
@@ -8616,7 +8793,7 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 		(*ExchangeRequest_Flat)(nil),
 		(*ExchangeRequest_Track)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[34].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[35].OneofWrappers = []any{
 		(*KeyResult_Get)(nil),
 		(*KeyResult_Set)(nil),
 		(*KeyResult_Delete)(nil),
@@ -8628,7 +8805,7 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 		(*KeyResult_RateLimit)(nil),
 		(*KeyResult_Revoke)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[37].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[38].OneofWrappers = []any{
 		(*ExchangeResponse_Get)(nil),
 		(*ExchangeResponse_Set)(nil),
 		(*ExchangeResponse_Delete)(nil),
@@ -8636,18 +8813,18 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 		(*ExchangeResponse_Flat)(nil),
 		(*ExchangeResponse_Track)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[47].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[48].OneofWrappers = []any{
 		(*WatchResponse_Invalidation)(nil),
 		(*WatchResponse_Heartbeat)(nil),
 		(*WatchResponse_Gap)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[48].OneofWrappers = []any{}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[57].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[49].OneofWrappers = []any{}
+	file_cacheservice_driver_v1_driver_proto_msgTypes[58].OneofWrappers = []any{
 		(*SortedSetRangeRequest_Ranks)(nil),
 		(*SortedSetRangeRequest_Scores)(nil),
 		(*SortedSetRangeRequest_After)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[71].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[72].OneofWrappers = []any{
 		(*CollectionOperation_SortedSetAdd)(nil),
 		(*CollectionOperation_SortedSetIncrement)(nil),
 		(*CollectionOperation_SortedSetRemove)(nil),
@@ -8666,7 +8843,7 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 		(*CollectionOperation_SetMembers)(nil),
 		(*CollectionOperation_SetCombine)(nil),
 	}
-	file_cacheservice_driver_v1_driver_proto_msgTypes[72].OneofWrappers = []any{
+	file_cacheservice_driver_v1_driver_proto_msgTypes[73].OneofWrappers = []any{
 		(*CollectionResult_SortedSetAdd)(nil),
 		(*CollectionResult_SortedSetIncrement)(nil),
 		(*CollectionResult_SortedSetRemove)(nil),
@@ -8690,8 +8867,8 @@ func file_cacheservice_driver_v1_driver_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cacheservice_driver_v1_driver_proto_rawDesc), len(file_cacheservice_driver_v1_driver_proto_rawDesc)),
-			NumEnums:      4,
-			NumMessages:   75,
+			NumEnums:      5,
+			NumMessages:   76,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -29,11 +29,17 @@ export interface ExplainResponse {
   entry: ExplainedEntry | undefined;
   miss: ExplainedMiss | undefined;
   loads: ExplainedLoads | undefined;
+  uncached: ExplainedUncached | undefined;
 }
 
 export interface ExplainResponse_RulesEntry {
   key: string;
   value: string;
+}
+
+export interface ExplainedUncached {
+  reason: string;
+  secondsAgo: number;
 }
 
 export interface ExplainedEntry {
@@ -129,7 +135,16 @@ export const ExplainRequest: MessageFns<ExplainRequest> = {
 };
 
 function createBaseExplainResponse(): ExplainResponse {
-  return { nodeId: "", owners: [], namespace: "", rules: {}, entry: undefined, miss: undefined, loads: undefined };
+  return {
+    nodeId: "",
+    owners: [],
+    namespace: "",
+    rules: {},
+    entry: undefined,
+    miss: undefined,
+    loads: undefined,
+    uncached: undefined,
+  };
 }
 
 export const ExplainResponse: MessageFns<ExplainResponse> = {
@@ -154,6 +169,9 @@ export const ExplainResponse: MessageFns<ExplainResponse> = {
     }
     if (message.loads !== undefined) {
       ExplainedLoads.encode(message.loads, writer.uint32(58).fork()).join();
+    }
+    if (message.uncached !== undefined) {
+      ExplainedUncached.encode(message.uncached, writer.uint32(66).fork()).join();
     }
     return writer;
   },
@@ -230,6 +248,14 @@ export const ExplainResponse: MessageFns<ExplainResponse> = {
             message.loads = ExplainedLoads.decode(reader, reader.uint32());
             continue;
           }
+          case 8: {
+            if (tag !== 66) {
+              break;
+            }
+
+            message.uncached = ExplainedUncached.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -267,6 +293,9 @@ export const ExplainResponse: MessageFns<ExplainResponse> = {
       : undefined;
     message.loads = (object.loads !== undefined && object.loads !== null)
       ? ExplainedLoads.fromPartial(object.loads)
+      : undefined;
+    message.uncached = (object.uncached !== undefined && object.uncached !== null)
+      ? ExplainedUncached.fromPartial(object.uncached)
       : undefined;
     return message;
   },
@@ -335,6 +364,73 @@ export const ExplainResponse_RulesEntry: MessageFns<ExplainResponse_RulesEntry> 
     const message = createBaseExplainResponse_RulesEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? "";
+    return message;
+  },
+};
+
+function createBaseExplainedUncached(): ExplainedUncached {
+  return { reason: "", secondsAgo: 0 };
+}
+
+export const ExplainedUncached: MessageFns<ExplainedUncached> = {
+  encode(message: ExplainedUncached, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.reason !== "") {
+      writer.uint32(10).string(message.reason);
+    }
+    if (message.secondsAgo !== 0) {
+      writer.uint32(17).double(message.secondsAgo);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ExplainedUncached {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseExplainedUncached();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.reason = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 17) {
+              break;
+            }
+
+            message.secondsAgo = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ExplainedUncached>): ExplainedUncached {
+    return ExplainedUncached.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ExplainedUncached>): ExplainedUncached {
+    const message = createBaseExplainedUncached();
+    message.reason = object.reason ?? "";
+    message.secondsAgo = object.secondsAgo ?? 0;
     return message;
   },
 };

@@ -88,6 +88,21 @@ export enum NotStoredReason {
   NO_TTL = 4,
   STAGED = 100,
   UPLOAD_UNKNOWN = 101,
+  OLD_READS = 102,
+  UNRECOGNIZED = -1,
+}
+
+export enum UncachedReason {
+  UNSPECIFIED = 0,
+  TRANSACTION = 1,
+  OLD_READS = 2,
+  NO_TENANT = 3,
+  OTHER_TEMPLATE = 4,
+  CLOSURE = 5,
+  UNSTORABLE = 6,
+  LOST_LEASE = 7,
+  SET_BECAME_DELETION = 8,
+  DECLINED = 9,
   UNRECOGNIZED = -1,
 }
 
@@ -222,6 +237,12 @@ export interface ReleaseLeaseRequest {
   waitedMs: number;
   stillLoading: boolean;
   permitMs: number;
+  uncached: UncachedReport | undefined;
+}
+
+export interface UncachedReport {
+  reason: UncachedReason;
+  calls: number;
 }
 
 export interface Verification {
@@ -2033,6 +2054,7 @@ function createBaseReleaseLeaseRequest(): ReleaseLeaseRequest {
     waitedMs: 0,
     stillLoading: false,
     permitMs: 0,
+    uncached: undefined,
   };
 }
 
@@ -2070,6 +2092,9 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     }
     if (message.permitMs !== 0) {
       writer.uint32(832).uint32(message.permitMs);
+    }
+    if (message.uncached !== undefined) {
+      UncachedReport.encode(message.uncached, writer.uint32(842).fork()).join();
     }
     return writer;
   },
@@ -2175,6 +2200,14 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
             message.permitMs = reader.uint32();
             continue;
           }
+          case 105: {
+            if (tag !== 842) {
+              break;
+            }
+
+            message.uncached = UncachedReport.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2205,6 +2238,76 @@ export const ReleaseLeaseRequest: MessageFns<ReleaseLeaseRequest> = {
     message.waitedMs = object.waitedMs ?? 0;
     message.stillLoading = object.stillLoading ?? false;
     message.permitMs = object.permitMs ?? 0;
+    message.uncached = (object.uncached !== undefined && object.uncached !== null)
+      ? UncachedReport.fromPartial(object.uncached)
+      : undefined;
+    return message;
+  },
+};
+
+function createBaseUncachedReport(): UncachedReport {
+  return { reason: 0, calls: 0 };
+}
+
+export const UncachedReport: MessageFns<UncachedReport> = {
+  encode(message: UncachedReport, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.reason !== 0) {
+      writer.uint32(8).int32(message.reason);
+    }
+    if (message.calls !== 0) {
+      writer.uint32(16).uint32(message.calls);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): UncachedReport {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseUncachedReport();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 8) {
+              break;
+            }
+
+            message.reason = reader.int32() as any;
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.calls = reader.uint32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<UncachedReport>): UncachedReport {
+    return UncachedReport.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<UncachedReport>): UncachedReport {
+    const message = createBaseUncachedReport();
+    message.reason = object.reason ?? 0;
+    message.calls = object.calls ?? 0;
     return message;
   },
 };
