@@ -1,7 +1,6 @@
 module cacheservice
 
-// The older of Go's two supported releases, so that no application is made to upgrade.
-go 1.26.0
+go 1.27.0
 
 // Go raises an application's versions to these, so they are old on purpose. internal/metricstest has new ones.
 require (
