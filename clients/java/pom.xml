@@ -17,19 +17,10 @@
     <protobuf.version>3.25.9</protobuf.version>
     <opentelemetry.version>1.69.1</opentelemetry.version>
     <junit.version>6.1.3</junit.version>
-    <!-- The libraries run in Spring Boot 3.4, which does not support Java 25. -->
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
   </properties>
-  <profiles>
-    <profile>
-      <id>oldest</id>
-      <modules>
-        <module>oldest</module>
-      </modules>
-    </profile>
-  </profiles>
   <build>
     <pluginManagement>
       <plugins>

@@ -1,8 +1,7 @@
-package oldest;
+package cacheservice.spring;
 
 import static org.junit.jupiter.api.Assertions.*;
 
-import cacheservice.spring.CacheserviceCacheManager;
 import java.io.IOException;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Proxy;
@@ -16,7 +15,7 @@ import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.springframework.boot.SpringApplication;
-import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
 import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
 import org.springframework.cache.annotation.Cacheable;
@@ -26,19 +25,15 @@ import org.springframework.cache.transaction.TransactionAwareCacheDecorator;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 
-/** An application that has JCache and decorators of its own. */
-class ApplicationTest {
+/** An application that has decorators of its own around our caches. */
+class DecoratorTest {
   private static final int CALLERS = 20;
   private static final CountDownLatch MISSES = new CountDownLatch(CALLERS);
 
-  private static Process node;
   private static ConfigurableApplicationContext context;
   private static Users users;
 
   public static class Users {
-    @Cacheable(cacheNames = "plain", key = "#p0")
-    public String plain(int id, Callable<String> query) throws Exception { return query.call(); }
-
     @Cacheable(cacheNames = "decorated", cacheResolver = "prefixing", key = "#p0", unless = "#result == 'draft'")
     public String decorated(int id, Callable<String> query) throws Exception { return query.call(); }
 
@@ -46,7 +41,7 @@ class ApplicationTest {
     public String careless(int id, Callable<String> query) throws Exception { return query.call(); }
   }
 
-  @EnableAutoConfiguration
+  @ImportAutoConfiguration(CacheserviceAutoConfiguration.class)
   @EnableCaching
   static class Application {
     @Bean Users users() { return new Users(); }
@@ -73,30 +68,18 @@ class ApplicationTest {
   }
 
   @BeforeAll
-  static void start() throws IOException {
-    var python = System.getProperty("python", "../../../.venv/bin/python");
-    node = new ProcessBuilder(python, "../spring-boot-starter/src/test/resources/node.py", "{\"lease_seconds\": 3600}")
-        .redirectError(ProcessBuilder.Redirect.INHERIT).start();
-    context = SpringApplication.run(Application.class, "--cacheservice.addresses=" + node.inputReader().readLine(),
-        "--cacheservice.timeout=60s", "--logging.level.root=ERROR", "--spring.main.banner-mode=off");
+  static void start() {
+    context = SpringApplication.run(Application.class, "--cacheservice.addresses=" + Node.SHARED.address,
+        "--cacheservice.timeout=60s", "--spring.main.web-application-type=none", "--spring.main.banner-mode=off");
     users = context.getBean(Users.class);
   }
 
   @AfterAll
-  static void stop() throws IOException {
-    if (context != null) context.close();
-    node.getOutputStream().close();
+  static void stop() {
+    context.close();
   }
 
   private static Cache cache(String name) { return context.getBean(CacheManager.class).getCache(name); }
-
-  @Test
-  void aValueIsCachedBesideJCache() throws Exception {
-    assertEquals(List.of("Ada", "Ada"), List.of(users.plain(1, () -> "Ada"), users.plain(1, () -> "Bob")));
-    assertInstanceOf(CacheserviceCacheManager.class, context.getBean(CacheManager.class));
-    assertInstanceOf(CacheserviceCacheManager.class, context.getBean("cacheManager"));
-    assertFalse(context.getBean(javax.cache.CacheManager.class).isClosed());
-  }
 
   @Test
   void callersBehindADecoratorShareOneQuery() throws Exception {
