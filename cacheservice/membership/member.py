@@ -32,7 +32,7 @@ PROTOCOL = 16
 
 During a rolling update, nodes may use only features that all members support.
 """
-OLDEST_PROTOCOL = 15
+OLDEST_PROTOCOL = 16
 """Lowest protocol of nodes that this version works with. It must stay that of proto/BASELINE."""
 
 

@@ -3,33 +3,45 @@
 import subprocess
 import sys
 import tarfile
+from functools import partial
 
 import pytest
 
-from tests.e2e.releases import ARCHIVES, check, start
+from tests.e2e.releases import ARCHIVES, check, records, start
+
+WITHOUT_RECORDS = ("776b0c3a", "56727c50")
+PARTS = [
+    *((each, "") for each in ARCHIVES),
+    *((each, "records") for each in ARCHIVES if not each.name.startswith(WITHOUT_RECORDS)),
+]
 
 
-@pytest.fixture(params=ARCHIVES, ids=lambda each: each.name)
-def written_at(request, tmp_path):
-    with tarfile.open(request.param) as archive:
+@pytest.fixture(params=PARTS, ids=lambda each: f"{each[0].name[:8]}/{each[1]}")
+def stored(request, tmp_path):
+    """The folder with a part of an archive, and the check of a cluster that has opened it."""
+    path, part = request.param
+    with tarfile.open(path) as archive:
         archive.extractall(tmp_path, filter="tar")
-    return (tmp_path / "backup").stat().st_mtime
+    written_at = (tmp_path / part / "backup").stat().st_mtime
+    return tmp_path / part, partial(records.check if part else check, written_at=written_at)
 
 
 def test_each_release_has_an_archive(pytestconfig):
     baseline = (pytestconfig.rootpath / "proto/BASELINE").read_text()
-    assert {"776b0c3a", baseline[:8]} <= {each.name[:8] for each in ARCHIVES}
+    assert {*WITHOUT_RECORDS, "3764d6d8", baseline[:8]} <= {each.name[:8] for each in ARCHIVES}
 
 
 @pytest.mark.parametrize("end", ["stopped", "crashed"])
-def test_a_data_folder_opens(tmp_path, written_at, end):
+def test_a_data_folder_opens(stored, end):
+    folder, check_contents = stored
     # The log of write intents is only trusted until its machine restarts.
-    with start(tmp_path / end, restore_after_crash=end == "crashed") as cluster:
-        check(cluster, written_at)
+    with start(folder / end, restore_after_crash=end == "crashed") as cluster:
+        check_contents(cluster)
 
 
-def test_a_backup_opens(tmp_path, written_at):
-    with start(tmp_path / "new") as cluster:
-        restore = ["-m", "cacheservice", "restore", tmp_path / "backup", "--target", cluster.addresses[0]]
+def test_a_backup_opens(stored):
+    folder, check_contents = stored
+    with start(folder / "new") as cluster:
+        restore = ["-m", "cacheservice", "restore", folder / "backup", "--target", cluster.addresses[0]]
         subprocess.run([sys.executable, *restore], check=True)
-        check(cluster, written_at)
+        check_contents(cluster)

@@ -12,7 +12,6 @@ import pytest
 import redis
 
 from cacheservice import SyncClient
-from cacheservice.errors import FailedPrecondition
 from cacheservice.testing import NodeProcess, ProcessCluster
 from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
@@ -111,22 +110,25 @@ def test_a_flush_costs_no_journaled_entry_during_an_update_or_after_its_rollback
             cluster.wait_converged()
             return started
 
-        fill(settled(cluster), FILLED)
+        def check_flushed() -> None:
+            check(cluster, ["order"])
+            with SyncClient(cluster.addresses, timeout=30) as cache:
+                assert not cache.get_many(values_of("product"))
+
+        fill(settled(cluster), ["order"])
         first, old = cluster.running
-        new = replace(first, None)
-        with SyncClient(old.address, timeout=30) as cache, pytest.raises(FailedPrecondition, match="upgrade"):
-            cache.flush_all()
-        with redis.Redis.from_url(new.redis_url) as client:
-            with pytest.raises(redis.ResponseError, match=f"the version of {old.node_id} cannot spare"):
+        for node in (replace(first, None), old):
+            fill(cluster, ["product"])
+            with redis.Redis.from_url(node.redis_url) as client:
                 client.flushdb()
-            check(cluster, FILLED)
-            replace(old, None)
-            client.flushdb()
+            check_flushed()
+        replace(old, None)
+        fill(cluster, ["product"])
+        with SyncClient(cluster.addresses, timeout=30) as cache:
+            cache.flush_all()
         for node in cluster.running:
             replace(node, baseline)
-        check(cluster, ["order"])
-        with SyncClient(cluster.addresses, timeout=30) as cache:
-            assert not cache.get_many(values_of("product"))
+        check_flushed()
 
 
 def test_the_snapshots_and_journals_of_the_baseline_are_restored(tmp_path: Path, baseline: Path) -> None:

@@ -1,6 +1,7 @@
 """Data folders and backups that releases have written, which every later build must open whole.
 
 To add those of a release, run `python -m tests.e2e.releases COMMIT`. Never write an archive again.
+What a release adds to the files goes into a folder that older archives lack, as with records.py.
 """
 
 import time
@@ -27,6 +28,7 @@ TEXTS = {
 
 
 def start(folder, source=None, **settings):
+    settings["redis_listen"] = "127.0.0.1:0"
     return ProcessCluster(1, source=source, data_dir=folder, namespaces=NAMESPACES, **settings)
 
 
@@ -58,6 +60,13 @@ def fill_compressed(cluster):
             return 0 < cache.lookup("text:0").held_size < len(TEXTS["text:0"])
 
         wait_until(is_compressed, "the node has a dictionary")
+
+
+def write(cluster):
+    fill(cluster, EARLY)
+    fill_compressed(cluster)
+    cluster.nodes[0].snapshot()
+    fill(cluster, LATE)
 
 
 def check(cluster, written_at):

@@ -6,11 +6,24 @@ import tarfile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.e2e.releases import EARLY, LATE, fill, fill_compressed, start
+from tests.e2e.releases import records, start, write
 
 
 def anonymous(info):
     return info.replace(uid=0, gid=0, uname="", gname="", deep=False)
+
+
+def store(source, target, write):
+    target.mkdir()
+    for end in ("crashed", "stopped"):
+        with start(target / end, source) as cluster:
+            write(cluster)
+            if end == "crashed":
+                backup = ["-m", "cacheservice", "backup", target / "backup", "--target", cluster.addresses[0]]
+                subprocess.run([sys.executable, *backup], cwd=source, check=True)
+                cluster.kill()
+            else:
+                assert cluster.stop() == [0]
 
 
 commit = sys.argv[1]
@@ -21,17 +34,7 @@ with (
     folder = Path(name)
     packed = subprocess.check_output(["git", "archive", commit, "cacheservice"])
     subprocess.run(["tar", "--extract", "--directory", folder], input=packed, check=True)
-    for end in ("crashed", "stopped"):
-        with start(folder / end, folder) as cluster:
-            fill(cluster, EARLY)
-            fill_compressed(cluster)
-            cluster.nodes[0].snapshot()
-            fill(cluster, LATE)
-            if end == "crashed":
-                backup = ["-m", "cacheservice", "backup", "backup", "--target", cluster.addresses[0]]
-                subprocess.run([sys.executable, *backup], cwd=folder, check=True)
-                cluster.kill()
-            else:
-                assert cluster.stop() == [0]
-    for part in ("backup", "crashed", "stopped"):
-        archive.add(folder / part, part, filter=anonymous)
+    store(folder, folder / "archive", write)
+    store(folder, folder / "archive/records", records.write)
+    for part in sorted((folder / "archive").iterdir()):
+        archive.add(part, part.name, filter=anonymous)
