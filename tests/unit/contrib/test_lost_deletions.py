@@ -34,6 +34,7 @@ def _as_a_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Replaces the fixture of that name. Servers in the threads of other tests do not count either."""
     monkeypatch.setattr(shared_client, "_clients", {})
     monkeypatch.setattr(lifetime, "_RUNNING", ("starlette.",))
+    monkeypatch.setattr(lifetime, "_accepts_connections", lambda: False)
     yield
     close_adapters()
 
