@@ -34,7 +34,7 @@ type Entry[T any] struct {
 func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 	ctx, span := startSpan(ctx, "get")
 	defer span.end(&err)
-	if key, err = c.client.scope(ctx).readKey(key); err != nil {
+	if key, err = c.client.readKey(ctx, key); err != nil {
 		return value, err
 	}
 	if held := c.client.cluster.copyOf(ctx, key, false); held != nil {
@@ -51,7 +51,7 @@ func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 func (c Cache[T]) Lookup(ctx context.Context, key string) (entry Entry[T], err error) {
 	ctx, span := startSpan(ctx, "lookup")
 	defer span.end(&err)
-	if key, err = c.client.scope(ctx).readKey(key); err != nil {
+	if key, err = c.client.readKey(ctx, key); err != nil {
 		return entry, err
 	}
 	return c.lookup(ctx, key)
@@ -140,7 +140,7 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 	ctx, span := startSpan(ctx, "get_many")
 	defer span.end(&err)
 	scope := c.client.scope(ctx)
-	if keys, err = scope.keys(keys, true); err != nil {
+	if keys, err = c.client.readKeys(ctx, scope, keys); err != nil {
 		return nil, err
 	}
 	var copies map[string]*near.Copy

@@ -124,6 +124,9 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		if call.isWrite() {
 			c.near.Written(call.key)
 		}
+		if call.operation.GetSet() != nil {
+			c.countSet(ctx, call)
+		}
 		if first == nil {
 			first = call.err
 		}

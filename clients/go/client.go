@@ -32,6 +32,7 @@ import (
 
 	driver "cacheservice/driver/v1"
 	"cacheservice/internal/spelling"
+	"cacheservice/internal/uncached"
 	pb "cacheservice/v1"
 )
 
@@ -102,6 +103,7 @@ func New(config Config) (*Client, error) {
 	}
 	nodes.described, nodes.markDescribed = context.WithCancel(life)
 	nodes.view.Store(&view{})
+	nodes.uncached, nodes.reports.Send = uncached.NewCalls(nodes.log), nodes.sendReports
 	nodes.near = newNearCache(nodes, config.NearCache)
 	if err := nodes.adopt(nil); err != nil {
 		nodes.near.Close()

@@ -20,6 +20,7 @@ import (
 
 	"cacheservice/internal/near"
 	"cacheservice/internal/ring"
+	"cacheservice/internal/uncached"
 	pb "cacheservice/v1"
 )
 
@@ -46,6 +47,8 @@ type cluster struct {
 	loads        *loads
 	near         *near.Cache
 	releases     releases
+	uncached     *uncached.Calls
+	reports      uncached.Reports
 
 	described     context.Context // Ends when a node has first responded to a request for the topology.
 	markDescribed context.CancelFunc

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"cacheservice/internal/spelling"
+	"cacheservice/internal/uncached"
 )
 
 // A KeyTemplate, such as "product:{id}:{locale}", spells the keys that Python's cached, the follower and the gRPC
@@ -77,7 +78,7 @@ func (u *unshared[T]) GRPCStatus() *status.Status {
 }
 
 // loadUnshared loads under a key that nobody else has. It begins like the given one, and so needs the same permit.
-func (c Cache[T]) loadUnshared(ctx context.Context, key string, loader Loader[T], o *options) (T, error) {
+func (c Cache[T]) loadUnshared(ctx context.Context, key string, loader Loader[T], o *options, why uncached.Reason) (T, error) {
 	value, err := c.getOrLoad(ctx, spelling.Bounded(key)+"#"+rand.Text(), func(ctx context.Context) (none T, _ error) {
 		value, err := loader(ctx)
 		if err == nil || errors.Is(err, ErrNotFound) {
@@ -86,6 +87,9 @@ func (c Cache[T]) loadUnshared(ctx context.Context, key string, loader Loader[T]
 		return none, err
 	}, o)
 	if own, ok := err.(*unshared[T]); ok {
+		if own.err == nil {
+			c.client.cluster.countUncached(ctx, key, why)
+		}
 		return own.value, own.err
 	}
 	return value, err

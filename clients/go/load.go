@@ -19,6 +19,7 @@ import (
 	"cacheservice/internal/origin"
 	"cacheservice/internal/provenance"
 	"cacheservice/internal/spelling"
+	"cacheservice/internal/uncached"
 	pb "cacheservice/v1"
 )
 
@@ -106,8 +107,10 @@ func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], o
 		return value, invalid("loader", "a function", "nil")
 	case len(o.conditions) > 0:
 		return value, invalid("conditions", "0 in GetOrLoad", len(o.conditions))
-	case lacksTenant || spelling.IsContested(key):
-		return c.loadUnshared(ctx, key, loader, o)
+	case lacksTenant:
+		return c.loadUnshared(ctx, key, loader, o, uncached.NoTenant)
+	case spelling.IsContested(key):
+		return c.loadUnshared(ctx, key, loader, o, uncached.OtherTemplate)
 	}
 	if held := c.client.cluster.copyOf(ctx, key, true); held != nil {
 		if value, err := c.decodeCopy(held); err == nil || err == ErrNotFound { // An undecodable value is replaced below.
@@ -134,6 +137,7 @@ func (c Cache[T]) getOrLoad(ctx context.Context, key string, loader Loader[T], o
 		if round < 2 {
 			result = job.get(ctx)
 		} else { // The writer of the undecodable value is still active, for instance the previous version of this service.
+			job.whyNoLease = uncached.LostLease
 			result = job.lead(ctx, nil, nil)
 		}
 		if own, ok := result.err.(*unencodable); ok {
@@ -213,6 +217,7 @@ type load struct {
 	isImpatient bool                // It is in a loader, and loads for itself once its wait for another load is over.
 	queued      *driver.LoadFailure // Why nobody may load the key yet, if that is so.
 	freePermit  func()              // Set if its load has one of the client's permits in an outage.
+	whyNoLease  uncached.Reason     // Set if its load gets no lease for a reason that may last, unlike a failure.
 
 	verification *driver.Verification // Under a lease for that, the loader fills it in.
 }
@@ -299,6 +304,7 @@ func (l load) try(ctx context.Context) outcome {
 	case found.awaited == driver.AwaitedLoad_AWAITED_LOAD_FAILED:
 		return l.lead(ctx, nil, nil)
 	case found.awaited != driver.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED:
+		l.whyNoLease = uncached.Unstorable
 		return l.withoutLease(ctx, false)
 	}
 	return loadFailed(found.failure)
@@ -707,9 +713,14 @@ func (l load) end(ctx context.Context, lease *driver.LeaseAt, result outcome, to
 	}
 	switch _, isUnencodable := result.err.(*unencodable); {
 	case lease == nil:
+		if isUnencodable {
+			l.cluster.countUncached(ctx, l.key, uncached.Unstorable)
+		} else if result.err == nil && l.whyNoLease != uncached.None {
+			l.cluster.countUncached(ctx, l.key, l.whyNoLease)
+		}
 		return result
 	case isUnencodable:
-		l.notStored(ctx, lease, result.err, false)
+		l.notStored(ctx, lease, result.err, true)
 		return result
 	case !result.isLoaded():
 		return l.release(ctx, lease, result, false)
@@ -723,10 +734,12 @@ func (l load) end(ctx context.Context, lease *driver.LeaseAt, result outcome, to
 	if response, err := l.cluster.run(ctx, setCall(request)); isTransient(err) {
 		go l.storeLater(ctx, lease, request, err)
 	} else if err != nil {
-		l.notStored(ctx, lease, err, isTooLarge(err))
+		l.notStored(ctx, lease, err, !request.Absent)
 	} else if set := response.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||
 		set.GetReason() == driver.NotStoredReason_NOT_STORED_REASON_NO_TTL {
 		result.storedAt = sentAt // The lease shows that nobody wrote the key during the load.
+	} else if !request.Absent {
+		l.cluster.countUncached(ctx, l.key, uncached.LostLease)
 	}
 	return result
 }
@@ -739,15 +752,19 @@ func (l load) storeLater(ctx context.Context, lease *driver.LeaseAt, request *dr
 		err = l.cluster.resend(ctx, l.key, setCall(request).operation)
 	}
 	if err != nil && l.life.Err() == nil {
-		l.notStored(ctx, lease, err, isTooLarge(err))
+		l.notStored(ctx, lease, err, !request.Absent)
 	}
 }
 
-func (l load) notStored(ctx context.Context, lease *driver.LeaseAt, err error, tooLarge bool) {
+func (l load) notStored(ctx context.Context, lease *driver.LeaseAt, err error, hasValue bool) {
 	l.cluster.log.WarnContext(ctx, "cacheservice: could not store a loaded value", "error", err)
-	if !isTransient(err) {
-		l.cluster.sendRelease(ctx, &driver.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, TooLarge: tooLarge, NotCacheable: describe(err)})
+	if isTransient(err) {
+		return
 	}
+	if hasValue && !lease.Verify {
+		l.cluster.countUncached(ctx, l.key, uncached.Unstorable)
+	}
+	l.cluster.sendRelease(ctx, &driver.ReleaseLeaseRequest{Key: l.key, LeaseToken: lease.Token, TooLarge: isTooLarge(err), NotCacheable: describe(err)})
 }
 
 // describe returns the error's text as far as a node accepts it.

@@ -120,13 +120,17 @@ func (c *cluster) release(ctx context.Context, key string, token []byte) {
 	c.sendRelease(ctx, &driver.ReleaseLeaseRequest{Key: key, LeaseToken: token})
 }
 
+func releaseOperation(request *driver.ReleaseLeaseRequest) *driver.KeyOperation {
+	return &driver.KeyOperation{Operation: &driver.KeyOperation_Release{Release: request}}
+}
+
 // repeatPauses come before the repeats of a Set or a release that ends a load.
 var repeatPauses = []time.Duration{100 * time.Millisecond, 500 * time.Millisecond, 2 * time.Second, 5 * time.Second}
 
 // sendRelease returns nil if the call fails. It then repeats an answer in the background, because a node that has missed
 // it would serve the old value in the next outage.
 func (c *cluster) sendRelease(ctx context.Context, request *driver.ReleaseLeaseRequest) *driver.ReleaseLeaseResponse {
-	operation := &driver.KeyOperation{Operation: &driver.KeyOperation_Release{Release: request}}
+	operation := releaseOperation(request)
 	result, err := c.run(ctx, &call{key: request.Key, operation: operation})
 	if request.ErrorKind == answerError && isOutage(err) {
 		go c.resend(ctx, request.Key, operation)

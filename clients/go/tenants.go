@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"cacheservice/internal/spelling"
+	"cacheservice/internal/uncached"
 	pb "cacheservice/v1"
 )
 
@@ -145,15 +146,6 @@ func (s Scope) keys(keys []string, isRead bool) ([]string, error) {
 	return all, nil
 }
 
-// readKey is like Key, but a key that can have no entry is a miss.
-func (s Scope) readKey(key string) (string, error) {
-	stored, err := s.Key(key)
-	if err != nil && s.LacksTenant(key) {
-		return "", ErrCacheMiss
-	}
-	return stored, err
-}
-
 // pattern returns what to invalidate for the keys that begin with the prefix.
 func (s Scope) pattern(prefix string) (string, error) {
 	if s.tenant == nil {
@@ -205,6 +197,30 @@ func (c *Client) WithoutTenants() *Client {
 
 // scope returns that of a call.
 func (c *Client) scope(ctx context.Context) Scope { return c.tenants.Scope(ctx) }
+
+// readKey returns the stored form of a key. One that can have no entry is a miss.
+func (c *Client) readKey(ctx context.Context, key string) (string, error) {
+	scope := c.scope(ctx)
+	stored, err := scope.Key(key)
+	if err != nil && scope.LacksTenant(key) {
+		c.cluster.countUncached(ctx, key, uncached.NoTenant)
+		return "", ErrCacheMiss
+	}
+	return stored, err
+}
+
+// readKeys is like readKey, and leaves out the keys that can have no entry.
+func (c *Client) readKeys(ctx context.Context, scope Scope, keys []string) ([]string, error) {
+	stored, err := scope.keys(keys, true)
+	if err == nil && len(stored) < len(keys) {
+		for _, key := range keys {
+			if scope.LacksTenant(key) {
+				c.cluster.countUncached(ctx, key, uncached.NoTenant)
+			}
+		}
+	}
+	return stored, err
+}
 
 // withTenant returns a loader whose context has the caller's tenant even in the background, where it lacks the caller's
 // other values. It returns false if the tenant comes from something that a later request may reuse.

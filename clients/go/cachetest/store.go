@@ -220,6 +220,9 @@ func (l *loads) wake() {
 }
 
 func (s *store) release(r *driver.ReleaseLeaseRequest) *driver.KeyResult_Release {
+	if r.Uncached != nil { // It keeps no statistics.
+		return &driver.KeyResult_Release{Release: &driver.ReleaseLeaseResponse{}}
+	}
 	response, l := &driver.ReleaseLeaseResponse{}, s.loadsOf(r.Key)
 	e, held, isAnswer := s.entries[r.Key], l.held(r.LeaseToken), r.ErrorKind == pb.ErrorKind_ERROR_KIND_ANSWER
 	switch found := e.read(r.Error != ""); {
@@ -270,7 +273,7 @@ func (s *store) set(r *driver.SetRequest) (*driver.KeyResult_Set, error) {
 	_, compares := r.Condition.(*driver.SetRequest_IfVersion)
 	switch {
 	case len(r.Value) > maxValueBytes:
-		return nil, invalid("value must be at most 8 MiB")
+		return nil, s.refuseAsTooLarge(r)
 	case compares && r.GetIfVersion() == 0:
 		return nil, invalid("if_version must not be 0")
 	case r.GetIfAbsent() && version != 0, r.GetIfPresent() && version == 0, compares && r.GetIfVersion() != version:
@@ -293,6 +296,14 @@ func (s *store) set(r *driver.SetRequest) (*driver.KeyResult_Set, error) {
 		s.loads[r.Key].end(held, loaded)
 	}
 	return &driver.KeyResult_Set{Set: response}, nil
+}
+
+// refuseAsTooLarge also deletes the value that an unconditional write was to replace.
+func (s *store) refuseAsTooLarge(r *driver.SetRequest) error {
+	if r.Condition == nil && r.LeaseToken == nil {
+		s.delete(&driver.DeleteRequest{Key: r.Key})
+	}
+	return failure(codes.InvalidArgument, "INVALID_ARGUMENT", "value must be at most 8 MiB", map[string]string{"field": "value"})
 }
 
 func (s *store) delete(r *driver.DeleteRequest) (*driver.KeyResult_Delete, error) {
@@ -328,13 +339,13 @@ func (s *store) increment(r *pb.IncrementRequest) (_ *driver.KeyResult_Increment
 	count, next := r.Initial, &driver.SetRequest{Key: r.Key, TtlSeconds: r.TtlSeconds}
 	if e := s.live(r.Key); e != nil {
 		if count, err = strconv.ParseInt(string(e.Value), 10, 64); err != nil {
-			return nil, failure(codes.FailedPrecondition, "NOT_A_COUNTER", "the value is not a decimal int64")
+			return nil, failure(codes.FailedPrecondition, "NOT_A_COUNTER", "the value is not a decimal int64", nil)
 		}
 		next.TtlSeconds, next.Tags = cmp.Or(e.read(false).TtlSeconds, r.TtlSeconds), e.Tags
 	}
 	sum := count + r.Delta
 	if sum < count != (r.Delta < 0) {
-		return nil, failure(codes.FailedPrecondition, "COUNTER_OVERFLOW", "the sum is beyond int64")
+		return nil, failure(codes.FailedPrecondition, "COUNTER_OVERFLOW", "the sum is beyond int64", nil)
 	}
 	next.Value = strconv.AppendInt(nil, sum, 10)
 	return &driver.KeyResult_Increment{Increment: &pb.IncrementResponse{Value: sum, Version: s.put(next, s.live(r.Key)).version}}, nil
@@ -348,7 +359,7 @@ func (s *store) rateLimit(r *pb.RateLimitRequest) (*driver.KeyResult_RateLimit, 
 	size, cost, used := perToken*time.Duration(r.GetBurst()), perToken*time.Duration(r.GetCost()), time.Duration(0)
 	if e := s.live(r.Key); e != nil {
 		if e.fullAt.IsZero() {
-			return nil, failure(codes.FailedPrecondition, "WRONG_KIND", "the entry is not a token bucket")
+			return nil, failure(codes.FailedPrecondition, "WRONG_KIND", "the entry is not a token bucket", nil)
 		}
 		used = min(size, max(0, e.fullAt.Sub(now)))
 	}
@@ -387,10 +398,10 @@ func (s *store) invalidate(overSeconds float64, matches matcher) (removed uint64
 }
 
 func invalid(message string) error {
-	return failure(codes.InvalidArgument, "INVALID_ARGUMENT", message)
+	return failure(codes.InvalidArgument, "INVALID_ARGUMENT", message, nil)
 }
 
-func failure(code codes.Code, reason, message string) error {
-	s, _ := status.New(code, message).WithDetails(&errdetails.ErrorInfo{Reason: reason, Domain: "cacheservice"})
+func failure(code codes.Code, reason, message string, metadata map[string]string) error {
+	s, _ := status.New(code, message).WithDetails(&errdetails.ErrorInfo{Reason: reason, Domain: "cacheservice", Metadata: metadata})
 	return s.Err()
 }

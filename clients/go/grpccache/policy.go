@@ -19,6 +19,7 @@ import (
 
 	"cacheservice"
 	"cacheservice/internal/spelling"
+	"cacheservice/internal/uncached"
 	pb "cacheservice/v1"
 )
 
@@ -216,14 +217,25 @@ func (m *method) checkApartFrom(other *method) error {
 		"give each its own literal text, or add {*}", m.FullName(), other.FullName(), m.key.text, other.key.text)
 }
 
-// keyOf returns the key of a call's response, or false if the call must bypass the cache.
-func (m *method) keyOf(ctx context.Context, request protoreflect.Message) (string, bool) {
-	if slices.ContainsFunc(m.bypass, func(c condition) bool { return c.holds(request) }) {
-		return "", false
+// keyOf returns the key of a call's response, and why the call must bypass the cache, if it must.
+func (m *method) keyOf(ctx context.Context, request protoreflect.Message) (string, uncached.Reason) {
+	whole, isNamed := m.digestOf(ctx, request)
+	key, why := m.key.key(request, whole), uncached.None
+	switch {
+	case slices.ContainsFunc(m.bypass, func(c condition) bool { return c.holds(request) }):
+		why = uncached.Declined
+	case !isNamed:
+		why = uncached.Closure
+	case !m.key.HasDigest && m.key.IsTaken(key):
+		why = uncached.OtherTemplate
 	}
+	return spelling.Bounded(key), why
+}
+
+// digestOf returns the text of {*}, if the key has that, and whether the key names all that the response depends on.
+func (m *method) digestOf(ctx context.Context, request protoreflect.Message) (string, bool) {
 	if !m.key.HasDigest {
-		key := m.key.key(request, "")
-		return spelling.Bounded(key), !m.key.IsTaken(key) && !hasUnknownFields(request, m.ignored)
+		return "", !hasUnknownFields(request, m.ignored)
 	}
 	var headers []byte
 	for _, name := range m.vary {
@@ -236,8 +248,7 @@ func (m *method) keyOf(ctx context.Context, request protoreflect.Message) (strin
 		}
 		headers = protowire.AppendBytes(protowire.AppendString(headers, name), joined)
 	}
-	whole, ok := digest(m.FullName(), request, m.ignored, headers)
-	return spelling.Bounded(m.key.key(request, whole)), ok
+	return digest(m.FullName(), request, m.ignored, headers)
 }
 
 // hasUnknownFields reports whether a request has content that no template can name: a newer caller's fields, or extensions.

@@ -2,6 +2,7 @@ package grpccache
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -25,6 +26,7 @@ import (
 
 	"cacheservice"
 	"cacheservice/internal/provenance"
+	"cacheservice/internal/uncached"
 )
 
 // cacheStatus has the header of each outcome, in the manner of RFC 9211.
@@ -71,14 +73,24 @@ func (r *reads) serve(ctx context.Context, scope cacheservice.Scope, request any
 
 // answer returns what a call ends with, and where that is from.
 func (r *reads) answer(ctx *provenance.Record, scope cacheservice.Scope, request any, fields protoreflect.Message, handler grpc.UnaryHandler) (*reply, outcome) {
-	key, ok := r.keyOf(ctx, fields)
-	if !ok || scope.LacksTenant(key) {
-		return new(reply).run(ctx, request, handler), bypass
+	named, why := r.keyOf(ctx, fields)
+	runUncached := func(why uncached.Reason) (*reply, outcome) {
+		end := new(reply).run(ctx, request, handler)
+		if stored, _ := scope.Key(named); end.err == nil {
+			uncached.CountFor(r.queue.client)(ctx, cmp.Or(stored, named), why)
+		}
+		return end, bypass
 	}
-	key, tags, err := scope.Entry(key, tagsOf(r.tags, fields))
+	if why != uncached.None || scope.LacksTenant(named) {
+		return runUncached(cmp.Or(why, uncached.NoTenant))
+	}
+	key, tags, err := scope.Entry(named, tagsOf(r.tags, fields))
 	if err != nil {
 		r.warn(ctx, err)
-		return new(reply).run(ctx, request, handler), bypass
+		if _, err := scope.Key(named); err != nil { // The tenant's name is refused.
+			return runUncached(uncached.NoTenant)
+		}
+		return runUncached(uncached.Unstorable)
 	}
 	options := r.times
 	if len(tags) > 0 {
@@ -117,7 +129,7 @@ func (r *reads) answer(ctx *provenance.Record, scope cacheservice.Scope, request
 		return &reply{err: status.Error(status.FromContextError(err).Code(), "the response was not loaded in time")}, refused
 	}
 	r.warn(ctx, err)
-	return new(reply).run(ctx, request, handler), bypass
+	return runUncached(uncached.Unstorable)
 }
 
 // warn logs why calls bypass the cache, at most once a minute.

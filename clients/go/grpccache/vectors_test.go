@@ -20,6 +20,7 @@ import (
 
 	"cacheservice/cachetest"
 	pb "cacheservice/internal/conformance/v1"
+	"cacheservice/internal/uncached"
 )
 
 var keysFile = pb.File_clients_conformance_responses_keys_proto
@@ -88,7 +89,7 @@ func tellStories(t *testing.T, file protoreflect.FileDescriptor, newRequest func
 			var keys, tags []string
 			switch fields := must(fieldsOf(request, server.Input())); m := server.(type) {
 			case *reads:
-				if key, ok := m.keyOf(metadata.NewIncomingContext(t.Context(), headers), fields); ok {
+				if key, why := m.keyOf(metadata.NewIncomingContext(t.Context(), headers), fields); why == uncached.None {
 					keys = []string{key}
 				}
 				tags = tagsOf(m.tags, fields)

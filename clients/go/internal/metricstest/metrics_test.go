@@ -55,6 +55,7 @@ func TestMetrics(t *testing.T) {
 			fmt.Sprintf(invalidations+with, "deferred", "Update"): 1,
 			invalidations + ".pending {name} ":                    2,
 		}
+		want["cacheservice.client.uncached {call} cacheservice.namespace=search,cacheservice.reason=closure"] = 1
 		expect(t, reader, want)
 		caching.Close()
 		want[invalidations+".pending {name} "], want[invalidations+".dropped {name} "] = 0, 2
