@@ -128,6 +128,13 @@ export class Call {
     return this.effect === Effect.Idempotent || this.effect === Effect.Once;
   }
 
+  /** Whether it writes a value without a condition or a lease. */
+  get isPlainSet(): boolean {
+    const { request, effect } = this;
+    if (request.kind !== "operation") return request.kind === "set";
+    return effect === Effect.Idempotent && request.operation.set?.leaseToken.length === 0;
+  }
+
   /** Whether only a successful retry can tell the caller the outcome. */
   get isInDoubt(): boolean {
     return this.maybeExecuted && this.effect === Effect.Once;

@@ -30,6 +30,7 @@ import { Router, type RouterSettings } from "./router.js";
 import { callerKey, namesOf, requireFilters, TenantNames, throwawayKey, type Names, type Pattern } from "./tenants.js";
 import { traced } from "./tracing.js";
 import { securityOf } from "./tls.js";
+import { UNCACHED, UncachedReason } from "./uncached.js";
 import { json, Values, type Codec, type ValueSettings } from "./values.js";
 
 const MAX_PREFIXES = 100;
@@ -103,7 +104,7 @@ export class Cache<T = unknown> {
       FIELDS.call,
       options,
       surplus,
-      (scope) => this.#get(this.core.names().find(key), scope) as Promise<V | undefined>,
+      (scope) => this.#get(this.#find(this.core.names(), key), scope) as Promise<V | undefined>,
     );
   }
 
@@ -117,7 +118,7 @@ export class Cache<T = unknown> {
     ...surplus: []
   ): Promise<Entry<V> | null | undefined> {
     return this.#call("get_entry", FIELDS.call, options, surplus, async (scope) => {
-      const stored = this.core.names().find(key);
+      const stored = this.#find(this.core.names(), key);
       if (!stored) return undefined;
       const request = driver.GetRequest.create({ key: stored, inLoader: isInLoader() });
       const found = await this.#execute("get", request, Effect.None, scope);
@@ -158,7 +159,7 @@ export class Cache<T = unknown> {
       const stored = names.find(key);
       return this.core.loads.get<T>({
         key: stored ?? throwawayKey(key),
-        loader: stored ? loader : uncached(loader),
+        loader: stored ? loader : uncached(loader, { key, reason: UncachedReason.NO_TENANT }),
         values: this.#values,
         scope,
         entry: {
@@ -242,7 +243,7 @@ export class Cache<T = unknown> {
   getMany<V extends T = T>(keys: Iterable<string>, options: CallOptions = {}, ...surplus: []): Promise<Map<string, V>> {
     return this.#call("get_many", FIELDS.call, options, surplus, async (scope) => {
       const [names, distinct] = [this.core.names(), check.keys(keys)];
-      const stored = distinct.map((key) => names.find(key));
+      const stored = distinct.map((key) => this.#find(names, key));
       const values = await Promise.all(stored.map((key) => this.#get(key, scope)));
       return new Map(
         distinct.map((key, row) => [key, values[row] as V] as const).filter(([, value]) => value !== undefined),
@@ -342,6 +343,13 @@ export class Cache<T = unknown> {
     }
   }
 
+  /** Returns the stored key of a read, or undefined if it misses for lack of a tenant. */
+  #find(names: Names, key: string): string | undefined {
+    const stored = names.find(key);
+    if (!stored) this.core.router.uncached.add(key, UncachedReason.NO_TENANT);
+    return stored;
+  }
+
   #get(key: string | undefined, scope: Scope): Promise<T | undefined> {
     if (!key) return Promise.resolve(undefined);
     const inLoader = isInLoader();
@@ -382,7 +390,9 @@ export class Cache<T = unknown> {
     try {
       this.#values.bounded(value);
     } catch (error) {
-      return conditions ? Promise.reject(error) : this.#discard(key, error, scope);
+      if (conditions) return Promise.reject(error);
+      this.core.router.uncached.add(key, UncachedReason.SET_BECAME_DELETION);
+      return this.#discard(key, error, scope);
     }
     if (!conditions && !tags) {
       const plain = { kind: "set", value, ttlMs, staleMs } as const;
@@ -583,7 +593,8 @@ function throttledWarnings(): (error: CacheError) => void {
     if (error.reason === "LOCK_NOT_RELEASED" || error.reason === "WRITES_LOST") {
       return console.error(`cacheservice: ${error.message}`);
     }
-    if (performance.now() < (quietUntil.get(error.reason) ?? 0)) return;
+    // A warning of uncached calls comes only once.
+    if (error.reason !== UNCACHED && performance.now() < (quietUntil.get(error.reason) ?? 0)) return;
     quietUntil.set(error.reason, performance.now() + MINUTE_MS);
     process.emitWarning(error.message, "CacheServiceWarning", error.reason);
   };

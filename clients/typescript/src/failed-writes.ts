@@ -3,6 +3,8 @@ import { setTimeout } from "node:timers/promises";
 import { onAbort } from "./abort.js";
 import type { Cache } from "./client.js";
 import { CacheError, InvalidArgumentError, PermissionDeniedError, UnavailableError } from "./errors.js";
+import { isLost, isTooLarge } from "./status.js";
+import { UncachedReason } from "./uncached.js";
 
 /** Memory for the keys of deletions, and as much for those of other writes: about 20,000 short ones each. */
 const MAX_BYTES = 4 << 20;
@@ -69,6 +71,10 @@ export class FailedWrites {
         throw error;
       }
       for (const { key } of names) this.#add(write, key);
+      // The client has counted a value that is too large.
+      if (write === "set" && !isLost(error) && !isTooLarge(error)) {
+        for (const { key } of names) this.client["core"].router.uncached.add(key, UncachedReason.SET_BECAME_DELETION);
+      }
       if (!this.#isRetrying) void this.#retry();
       throw error;
     }

@@ -9,6 +9,7 @@ import type { NearCache } from "./near-cache/near-cache.js";
 import { FIELDS, type ClientOptions } from "./options.js";
 import { namespaceOf } from "./ring.js";
 import { TenantNames, throwawayKey } from "./tenants.js";
+import { UncachedReason } from "./uncached.js";
 import { text } from "./values.js";
 
 /** With another size, a program would not find or delete the long keys of an older one. */
@@ -77,6 +78,7 @@ export class KeyvStore extends EventEmitter {
 
   async get<Value>(key: string): Promise<Value | undefined> {
     const name = this.#find(key);
+    if (!name) this.countUncached(key, UncachedReason.NO_TENANT);
     return name && !this.#failed.covering(name) ? (this.#cache.get(name.key) as Promise<Value | undefined>) : undefined;
   }
 
@@ -89,7 +91,13 @@ export class KeyvStore extends EventEmitter {
     const name = this.#find(key);
     const failure = name && this.#failed.covering(name);
     if (name && !failure) return this.#cache.getOrLoad(name.key, loader, { background });
-    return this.#cache.getOrLoad(throwawayKey(name?.key ?? this.#start, failure), uncached(loader));
+    const why = name ? { key: name.key } : { key: nameOf(this.#start, key).key, reason: UncachedReason.NO_TENANT };
+    return this.#cache.getOrLoad(throwawayKey(name?.key ?? this.#start, failure), uncached(loader, why));
+  }
+
+  /** @internal Counts a call that has run without the cache. */
+  countUncached(key: string, reason: UncachedReason): void {
+    this.#core.router.uncached.add((this.#find(key) ?? nameOf(this.#start, key)).key, reason);
   }
 
   /** @internal */
@@ -99,8 +107,10 @@ export class KeyvStore extends EventEmitter {
 
   async set(key: string, value: string, ttlMs = 0): Promise<boolean> {
     const name = this.#name(key);
-    if (ttlMs < 0) await this.delete(key);
-    else await this.#failed.write("set", [name], () => this.#cache.set(name.key, value, { ttlMs: ttlMs || null }));
+    if (ttlMs < 0) {
+      await this.delete(key);
+      this.#core.router.uncached.add(name.key, UncachedReason.SET_BECAME_DELETION);
+    } else await this.#failed.write("set", [name], () => this.#cache.set(name.key, value, { ttlMs: ttlMs || null }));
     return true;
   }
 

@@ -21,7 +21,8 @@ import * as pb from "./generated/cacheservice/v1/cache.js";
 import type { WriteOptions } from "./options.js";
 import { originOf, OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS } from "./origin.js";
 import type { Router } from "./router.js";
-import { isOutage, isTooLarge } from "./status.js";
+import { isLost, isOutage, isTooLarge } from "./status.js";
+import { UncachedReason } from "./uncached.js";
 import type { Values } from "./values.js";
 import { verify } from "./verify.js";
 
@@ -73,6 +74,14 @@ export interface LoadContext {
   verified?: unknown;
   /** @internal Replaces the call's durations. With false, the value is returned but not cached. */
   keep(durations: Pick<WriteOptions, "ttlMs" | "staleMs"> | false): void;
+  /** @internal The value is not cached, because the load's key only stands in for the call's. */
+  bypass(why: Bypass): void;
+}
+
+/** @internal The key of a call that cannot use it. Without a reason, the call is not counted as uncached. */
+export interface Bypass {
+  key: string;
+  reason?: UncachedReason;
 }
 
 /** The checked arguments of one call of `getOrLoad`. */
@@ -111,6 +120,10 @@ export interface Job<T> {
   nested?: Set<Job<unknown>>;
   /** Whether its loader has declined to have its result cached. */
   isUncached?: boolean;
+  /** @internal */
+  bypass?: Bypass;
+  /** Set if its load gets no lease for a reason that may last, unlike a failure. */
+  whyNoLease?: UncachedReason;
   /** The loader's result, from before it is stored. */
   loaded?: Loaded;
   /** The loader's error, from before it is reported to the node. */
@@ -250,12 +263,12 @@ export class Loads {
       if (lease) return this.#lead(job, lease, this.#addFlight(key, true));
       if (read.found) {
         // If the value is undecodable again, its writer is still active.
-        if (hasRemoved) return this.#withoutLease(job, false);
+        if (hasRemoved) return this.#withoutLease(job, UncachedReason.LOST_LEASE);
         await this.#removeUndecodable(job);
         read = await this.#read(job);
         hasRemoved = true;
       } else if (read.awaited === driver.AwaitedLoad.FAILED) return this.#lead(job);
-      else if (read.awaited) return this.#withoutLease(job, false);
+      else if (read.awaited) return this.#withoutLease(job, UncachedReason.UNSTORABLE);
       else if (!mustWait(read)) throw loadFailed(read.failure!);
       else if (waitLeft(job) <= 0 || isRefused(job, askedAt)) return this.#stopWaiting(job);
       else {
@@ -263,7 +276,7 @@ export class Loads {
         read = await asWait(this.#waitForOthers(job, read, round));
       }
     }
-    return this.#withoutLease(job, true);
+    return this.#withoutLease(job);
   }
 
   /** Waits until all loads have ended, and have filled or released their leases. */
@@ -353,10 +366,14 @@ export class Loads {
     return read;
   }
 
-  /** Applies the nodes' rules to the callers in this process. Outside an outage, they have waited for a load already. */
-  async #withoutLease<T>(job: Job<T>, isInOutage: boolean): Promise<T | undefined | typeof QUEUED> {
-    const joined = new Set<Flight>();
+  /**
+   * Applies the nodes' rules to the callers in this process. Without `why`, there is an outage. Outside one, they have
+   * waited for a load already.
+   */
+  async #withoutLease<T>(job: Job<T>, why?: UncachedReason): Promise<T | undefined | typeof QUEUED> {
+    const [joined, isInOutage] = [new Set<Flight>(), why === undefined];
     job.queued = undefined;
+    job.whyNoLease = why;
     try {
       return await this.#shareLoads(job, isInOutage, (flight) => {
         if (!joined.has(flight)) flight.callers++;
@@ -521,6 +538,8 @@ export class Loads {
       return this.#release(job, lease, error);
     }
     const { data, unencodable } = loaded;
+    const reason = job.verified ? undefined : whyNotOffered(job, loaded);
+    if (reason) this.router.uncached.add(job.bypass?.key ?? job.key, reason);
     if (!lease) return loaded;
     if (job.isUncached) {
       this.router.onUnwantedLease(job.key, lease.token, { notCacheable: "its caller does not cache it" });
@@ -600,6 +619,7 @@ export class Loads {
       const result = await this.router.operation(key, { set }, Effect.Idempotent, { trace: job.scope.trace });
       const { outcome, reason } = result.set!;
       if (outcome === pb.SetOutcome.STORED || reason === driver.NotStoredReason.NO_TTL) return now;
+      if (value) this.router.uncached.add(key, UncachedReason.LOST_LEASE);
     } catch (cause) {
       void this.#storeLater(job, lease, set, cause);
     }
@@ -609,13 +629,14 @@ export class Loads {
   /** Repeats a Set if it has reached no node. Otherwise the key's callers would wait until the lease expires. */
   async #storeLater(job: Job<unknown>, lease: Lease, set: driver.SetRequest, cause: unknown): Promise<void> {
     const bytes = set.value.length + set.key.length;
-    const isLost = cause instanceof UnavailableError || cause instanceof DeadlineExceededError;
-    if (isLost && this.#unstoredBytes + bytes <= MAX_UNSTORED_BYTES) {
+    if (isLost(cause) && this.#unstoredBytes + bytes <= MAX_UNSTORED_BYTES) {
       this.#unstoredBytes += bytes;
       cause = await this.#repeat(job.key, { set }, Effect.Idempotent);
       this.#unstoredBytes -= bytes;
     }
-    if (cause) this.#notCached(job, lease, cause, isTooLarge(cause));
+    if (!cause) return;
+    if (!set.absent && !isLost(cause)) this.router.uncached.add(job.key, UncachedReason.UNSTORABLE);
+    this.#notCached(job, lease, cause, isTooLarge(cause));
   }
 
   #notCached({ key }: Job<unknown>, lease: Lease, cause: unknown, tooLarge: boolean): void {
@@ -707,15 +728,27 @@ function contextOf(job: Job<unknown>, lease: Lease | undefined): LoadContext {
       job.entry.ttlSeconds = ttlMs(durations.ttlMs) / 1000;
       job.entry.staleSeconds = seconds("staleMs", durations.staleMs);
     },
+    bypass(why) {
+      job.isUncached = true;
+      job.bypass = why;
+    },
   };
 }
 
-/** Returns a loader whose result is not cached, whether that is a value or an absence. */
-export function uncached<T>(loader: Loader<T>): Loader<T> {
+/** @internal Returns a loader whose result is not cached, whether that is a value or an absence. */
+export function uncached<T>(loader: Loader<T>, why: Bypass): Loader<T> {
   return (signal, context) => {
-    context.keep(false);
+    context.bypass(why);
     return loader(signal, context);
   };
+}
+
+/** Returns why a loaded value is not sent to a node, if that makes its call an uncached one. */
+function whyNotOffered(job: Job<unknown>, { data, unencodable }: Loaded): UncachedReason | undefined {
+  if (!data && !unencodable) return undefined;
+  if (job.bypass) return job.bypass.reason;
+  if (job.isUncached) return UncachedReason.DECLINED;
+  return unencodable ? UncachedReason.UNSTORABLE : job.whyNoLease;
 }
 
 function encode<T>(values: Values<T>, value: T | null | undefined): Loaded {

@@ -6,6 +6,7 @@ import { isDeepStrictEqual } from "node:util";
 import * as check from "./checks.js";
 import { KeyvStore } from "./keyv.js";
 import type { LoadContext } from "./loads.js";
+import { UncachedReason } from "./uncached.js";
 
 type Duration = number | ((value: unknown) => number);
 
@@ -145,7 +146,9 @@ class Wrapper {
       }
       await this.#remove(key);
     }
-    return { value: await (running ?? load()) };
+    const value = await (running ?? load());
+    if (value !== undefined && !entries.store.isClosed) entries.store.countUncached(stored, UncachedReason.LOST_LEASE);
+    return { value };
   }
 
   /** A verification must not take another time of expiry for another value. */

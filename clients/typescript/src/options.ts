@@ -17,7 +17,8 @@ export interface ClientOptions {
   maxPendingBytes?: number;
   /**
    * Gets the errors that reach no caller: a load without the cache, a failed refresh, a replaced or stale value.
-   * By default, one error of each reason per minute becomes a process warning.
+   * It also gets a warning with the reason UNCACHED if the calls of a namespace keep running without the cache.
+   * By default, those and one error of each other reason per minute become process warnings.
    */
   onError?: (error: CacheError) => void;
   /**
@@ -28,7 +29,7 @@ export interface ClientOptions {
   isOutage?: (error: unknown) => boolean | undefined;
   /** The source of spans; by default OpenTelemetry's global provider. */
   tracerProvider?: TracerProvider;
-  /** Gets the near cache's hits and size; by default OpenTelemetry's global provider. */
+  /** Gets the count of uncached calls, and the near cache's hits and size; by default OpenTelemetry's global provider. */
   meterProvider?: MeterProvider;
   /** By default, the client keeps copies of popular keys in namespaces with `near_cache = true`. False declines them. */
   nearCache?: NearCacheOptions | false;

@@ -8,10 +8,12 @@ import { Cluster, type ClusterSettings } from "./cluster.js";
 import type { Connection, Listener } from "./connection.js";
 import * as errors from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
+import { SetOutcome } from "./generated/cacheservice/v1/cache.js";
 import { NearCache, type NearCacheSettings } from "./near-cache/near-cache.js";
 import { Repeat, Repeats } from "./repeats.js";
 import { namespaceOf } from "./ring.js";
-import { INCONCLUSIVE, isOutage, RETRYABLE } from "./status.js";
+import { INCONCLUSIVE, isOutage, isTooLarge, RETRYABLE } from "./status.js";
+import { UncachedCalls, UncachedReason, type UncachedSettings } from "./uncached.js";
 
 /** The interval at which deadlines are checked while there are calls. It saves a timer for each call. */
 const CHECK_MS = 20;
@@ -21,7 +23,7 @@ const RETRY_AFTER_MS = 100;
 /** With less time, a repeated read would expire, and make an overloaded node look unreachable. */
 const MIN_ATTEMPT_MS = 100;
 
-export interface RouterSettings extends ClusterSettings, NearCacheSettings {
+export interface RouterSettings extends ClusterSettings, NearCacheSettings, UncachedSettings {
   maxPendingBytes: number;
 }
 
@@ -30,6 +32,8 @@ export class Router implements Listener {
   readonly cluster: Cluster;
   /** Learns of all writes here. Readers ask it before they submit a call. */
   readonly nearCache: NearCache;
+  /** Learns here of the values that are stored, or too large for that. */
+  readonly uncached: UncachedCalls;
   /** Learns of each write and invalidation when it begins, even if it then fails. */
   onWrite?: (key: string, effect: Effect) => void;
   readonly #abandoned = new AbandonedWrites();
@@ -51,6 +55,7 @@ export class Router implements Listener {
   constructor(private readonly settings: RouterSettings) {
     this.cluster = new Cluster(settings, this);
     this.nearCache = new NearCache(this.cluster, settings);
+    this.uncached = new UncachedCalls(settings, (release) => this.operation(release.key, { release }, Effect.None));
     this.#repeats = new Repeats(this.cluster, settings);
   }
 
@@ -125,6 +130,7 @@ export class Router implements Listener {
     // The record of a successful retry stops the earlier attempts. Invalidations leave no record.
     if (call.effect !== Effect.Invalidation) call.lostUntil = 0;
     if (call.isSettled) return this.#scheduleCheck(); // Later writes may be waiting for it.
+    if (call.writesKey && hasStored(call, result)) this.uncached.stored(call.key);
     this.#settle(call);
     call.resolve(result);
   }
@@ -271,6 +277,8 @@ export class Router implements Listener {
   }
 
   #fail(call: Call, cause: errors.CacheError): void {
+    // The node or the caller deletes the old value.
+    if (call.isPlainSet && isTooLarge(cause)) this.uncached.add(call.key, UncachedReason.SET_BECAME_DELETION);
     const isConclusive =
       cause instanceof errors.FailedPreconditionError || cause instanceof errors.InvalidArgumentError;
     if (!call.isInDoubt || isConclusive) return this.#reject(call, cause);
@@ -295,4 +303,8 @@ export class Router implements Listener {
     this.#pendingBytes -= call.bytes;
     if (!this.#pendingBytes) this.#onDrained?.();
   }
+}
+
+function hasStored({ request: { kind } }: Call, result: unknown): boolean {
+  return kind === "set" || (kind === "operation" && (result as driver.KeyResult).set?.outcome === SetOutcome.STORED);
 }

@@ -60,3 +60,8 @@ export function fromCall(address: string, { code, details, metadata }: StatusObj
   }
   return new (CLASSES[code] ?? errors.UnavailableError)(`${address}: ${details}`);
 }
+
+/** Whether a request has failed because no node has served it, and not because one has refused it. */
+export function isLost(error: unknown): boolean {
+  return error instanceof errors.UnavailableError || error instanceof errors.DeadlineExceededError;
+}

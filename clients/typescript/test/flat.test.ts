@@ -102,6 +102,7 @@ const GIVEN: Record<string, unknown> = {
     lease: driver.LeaseOptions.create(),
     upload: driver.Upload.create(),
     verification: driver.Verification.create(),
+    uncached: driver.UncachedReport.create(),
   },
 };
 
