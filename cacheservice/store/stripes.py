@@ -17,7 +17,7 @@ from typing import Final
 from mypy_extensions import i64
 
 from cacheservice.store.segment import HASH_BITS
-from cacheservice.store.store import Store
+from cacheservice.store.store import TAG_LOOKUPS_PER_STEP, Store
 
 _STRIPES: Final = 32
 _PLACES: Final = 1 << 17
@@ -61,6 +61,24 @@ def next_stripes(
     place = number * _HASHES + start + (width if stripe == _STRIPES else width // 2)
     cursor = place // _PLACE_WIDTH * _STRIPES + stripe % _STRIPES
     return cursor % (len(stores) * _PLACES * _STRIPES), found
+
+
+def next_tagged(stores: list[Store], tags: list[str], cursor: int) -> tuple[int, list[tuple[str, bytes]]]:
+    """Like `next_stripes`, for the entries with any of the tags. It takes whole segments, by their index."""
+    number, place = cursor // _PLACES, cursor % _PLACES * _PLACE_WIDTH
+    found: list[tuple[str, bytes]] = []
+    if number >= len(stores):
+        return 0, found
+    store, lookups = stores[number], 0
+    tags = [tag for tag in tags if store.tag_filter.count(tag)]
+    while tags and place < _HASHES and lookups < TAG_LOOKUPS_PER_STEP and len(found) < STEP_ENTRIES:
+        segment = store.segment_at(place, _HASH_BITS)
+        if slots := segment.tags.slots_with_any(tags):
+            found += store.valid(segment.items(slots))
+        place = (place | (max(_PLACE_WIDTH, _HASHES >> segment.depth) - 1)) + 1
+        lookups += len(tags)
+    cursor = number * _PLACES + (place // _PLACE_WIDTH if tags else _PLACES)
+    return cursor % (len(stores) * _PLACES), found
 
 
 def _add_stripe(

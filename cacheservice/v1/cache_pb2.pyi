@@ -1391,6 +1391,7 @@ class ScanRequest(_message.Message):
     INCLUDE_VALUES_FIELD_NUMBER: _builtins.int
     PATTERNS_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     """Only keys that start with this; empty means all."""
     page_size: _builtins.int
@@ -1408,6 +1409,12 @@ class ScanRequest(_message.Message):
         then have only `key`, may repeat, and may be more than page_size. Not with include_values.
         """
 
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 1,000 tags. A scan with `patterns` then ignores those, and finds the readable keys whose entries have one of
+        the tags. Values with such a tag that are being loaded will not be stored, so it needs the right to invalidate them.
+        """
+
     def __init__(
         self,
         *,
@@ -1417,10 +1424,11 @@ class ScanRequest(_message.Message):
         include_values: _builtins.bool = ...,
         patterns: _abc.Iterable[_builtins.str] | None = ...,
         read_only: _builtins.bool = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_values", b"include_values", "page_size", b"page_size", "page_token", b"page_token", "patterns", b"patterns", "prefix", b"prefix", "read_only", b"read_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_values", b"include_values", "page_size", b"page_size", "page_token", b"page_token", "patterns", b"patterns", "prefix", b"prefix", "read_only", b"read_only", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

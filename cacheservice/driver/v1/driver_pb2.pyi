@@ -85,8 +85,6 @@ class _NotStoredReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NotSt
     """The piece of an upload was accepted. Send the next step."""
     NOT_STORED_REASON_UPLOAD_UNKNOWN: _NotStoredReason.ValueType  # 101
     """The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id."""
-    NOT_STORED_REASON_OLD_READS: _NotStoredReason.ValueType  # 102
-    """The token has an age, in which the key may have changed. The lease has ended."""
 
 class NotStoredReason(_NotStoredReason, metaclass=_NotStoredReasonEnumTypeWrapper):
     """Extends cacheservice.v1.NotStoredReason."""
@@ -100,8 +98,6 @@ NOT_STORED_REASON_STAGED: NotStoredReason.ValueType  # 100
 """The piece of an upload was accepted. Send the next step."""
 NOT_STORED_REASON_UPLOAD_UNKNOWN: NotStoredReason.ValueType  # 101
 """The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id."""
-NOT_STORED_REASON_OLD_READS: NotStoredReason.ValueType  # 102
-"""The token has an age, in which the key may have changed. The lease has ended."""
 Global___NotStoredReason: _TypeAlias = NotStoredReason  # noqa: Y015
 
 class _UncachedReason:
@@ -364,7 +360,7 @@ class LeaseOptions(_message.Message):
     """Only between nodes: the node at which the caller waits. The key's primary tells it when to read again."""
     watches: _builtins.bool
     """True: the caller only wants to store a value later if the key is unchanged. The lease expires at once, so nobody
-    waits for it, and its token stores like that of any expired lease.
+    waits for it, and its token stores like that of any expired lease. It is granted beside running loads too.
     """
     client: _builtins.int
     """Only between nodes: a hash that tells the caller's client from others, so that they share the permits fairly."""
@@ -598,7 +594,7 @@ class SetRequest(_message.Message):
     If a loaded value may have been read before its lease arrived, as in a snapshot, append its age to lease_token: the
     milliseconds from the earliest such read to that arrival, rounded up, as four bytes, the most significant first. The
     value is then stored, or passed to waiting callers, only if its key, tags and prefixes have not changed in that time.
-    Otherwise the reason is OLD_READS. A node that knows no ages responds with LEASE_UNKNOWN, and keeps the lease:
+    Otherwise the reason is LEASE_VOID. A node that knows no ages responds with LEASE_UNKNOWN, and keeps the lease:
     release it with the plain token. The lease_token of CollectionOptions takes an age too.
     """
 
@@ -1007,10 +1003,16 @@ class DeleteRequest(_message.Message):
     IF_VERSION_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
+    LOADED_WITHIN_SECONDS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     if_version: _builtins.int
     cause: Global___DeleteCause.ValueType
     """Set if a client library deletes on its own. Later misses get this cause, and no deletion is counted."""
+    loaded_within_seconds: _builtins.float
+    """Not 0: repeats a deletion after a database commit. It voids the key's leases, but removes an entry only if a loader
+    has stored it within so many seconds, and nothing has written it since. For any other, the outcome is CONFLICT.
+    if_version is then ignored. Set it to 1, so that a node that does not know this field removes nothing.
+    """
     @_builtins.property
     def attempt(self) -> _cache_pb2.Attempt: ...
     def __init__(
@@ -1020,10 +1022,11 @@ class DeleteRequest(_message.Message):
         if_version: _builtins.int | None = ...,
         attempt: _cache_pb2.Attempt | None = ...,
         cause: Global___DeleteCause.ValueType = ...,
+        loaded_within_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "if_version", b"if_version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "cause", b"cause", "if_version", b"if_version", "key", b"key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_version", b"_if_version", "attempt", b"attempt", "cause", b"cause", "if_version", b"if_version", "key", b"key", "loaded_within_seconds", b"loaded_within_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__if_version: _TypeAlias = _typing.Literal["if_version"]  # noqa: Y015
     _WhichOneofArgType__if_version: _TypeAlias = _typing.Literal["_if_version", b"_if_version"]  # noqa: Y015

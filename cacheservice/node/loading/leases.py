@@ -30,13 +30,14 @@ cached only until that ends, and not at all if it has ended.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Final
 
 from cacheservice.clock import Clock
 from cacheservice.limits import PERMIT_MS, SHORT_LEASE_MS
+from cacheservice.node.loading.last_changes import LastChanges
 from cacheservice.node.loading.load_limits import LoadLimit
 from cacheservice.node.loading.origins import NodeOrigin, Origins
 from cacheservice.node.loading.waiting_nodes import WaitingNodes, key_hash
@@ -66,6 +67,7 @@ from cacheservice.node.operations import (
 )
 from cacheservice.node.tombstones.tombstones import RangeTombstones
 from cacheservice.origin import AT_LIMIT, Permit
+from cacheservice.wire.ages import MAX_AGE_MS
 
 MAX_FAILURE_BYTES = 4 << 20
 """Memory limit in bytes for each of the tables of unstored and of queued loads."""
@@ -145,6 +147,8 @@ class _Load:
         self.began = began
         self.expires_at = expires_at
         self.overdue_at = overdue_at
+        self.changed_at = 0
+        """When the key had last changed before the grant, at the latest."""
         self.is_exclusive = False
         self.is_tokenless = False
         self.is_inherited = False
@@ -226,6 +230,7 @@ class Leases:
     ) -> None:
         """`next_version` returns a version above all that were ever written here."""
         self.stats = LeaseStats()
+        self.last_changes = LastChanges(clock, namespaces, budgets)
         self.waiting_nodes = WaitingNodes()
         self.origins = Origins(namespaces, self.waiting_nodes)
         self.may_exist = False
@@ -281,6 +286,8 @@ class Leases:
         for each in running:
             each.is_awaited |= self._precedes(ticket, each.number)
         is_extra = len(running) >= MAX_VOID_LOADS or any(not load.is_void for load in running)
+        if wanted & WATCHES and not any(load.is_exclusive for load in running):
+            is_extra = False  # It loads nothing. While loads overlap, no commit could store a value.
         if is_extra and not self._admits_extra(running, wanted, now):
             return self._load_beside(key, held, wanted, has_entry, now) if wanted & CANNOT_WAIT else None
         if delay := self._enqueue(key, wanted, limit, ticket, has_entry, now):
@@ -304,6 +311,7 @@ class Leases:
         self._last_number += 1
         load = _Load(self._new_token(), self._last_number, now, expires_at, now + (lease_ms << running))
         load.is_exclusive, load.is_inherited = wanted & EXCLUSIVE > 0, ticket > BLANK_TICKET
+        load.changed_at = self.last_changes.of_key(key)
         load.is_awaited = ticket > 0 or bool(held.loads) or key in self._unstored.rows
         while len(held.loads) >= MAX_TOKENS:
             oldest = min(held.loads, key=_expiry)
@@ -725,6 +733,14 @@ class Leases:
         load = self._find(key, token)
         return load is not None and not load.is_void
 
+    def has_changed_within(self, key: str, token: bytes, tags: Sequence[str], age_ms: int) -> bool:
+        """Whether such an entry may have been outdated in the `age_ms` before the token was granted."""
+        load = self._find(key, token)
+        if load is None or age_ms >= MAX_AGE_MS:
+            return True
+        since = load.began - age_ms
+        return load.changed_at >= since or self.last_changes.is_covered_since(key, tags, since)
+
     def is_load(self, key: str, token: bytes) -> bool:
         """Whether the token's holder asks the origin, and does not only hold a mutex."""
         load = self._find(key, token)
@@ -748,7 +764,7 @@ class Leases:
     def load_ms(self, key: str, token: bytes, now: int) -> int:
         """Returns how long the token's holder has been loading; 0 if it is unknown, or only holds a mutex."""
         load = self._find(key, token)
-        return 0 if load is None or load.is_exclusive else now - load.began
+        return 0 if load is None or load.is_exclusive else max(1, now - load.began)
 
     def unstored(self, key: str) -> UnstoredLoads | None:
         return self._unstored.rows.get(key)

@@ -56,6 +56,7 @@ _NOT_STORED: Final = {
     NotStored.CONDITION: "the write's condition did not hold",
     NotStored.NO_TTL: "the origin has no such value, and absent_ttl_seconds is 0",
 }
+_OLD_READS: Final = "the key may have changed since its loader's transaction or session began to read"
 
 
 class LoadFigures(NamedTuple):
@@ -101,10 +102,14 @@ class Loading:
     ) -> None:
         """`next_version` returns a version above all that were ever written here."""
         self._clock = clock
+        self._next_version = next_version
         self._namespaces = namespaces
         self._range_tombstones = range_tombstones
         self._leases = Leases(clock, random, next_version, range_tombstones, budgets, namespaces)
         self._origins = self._leases.origins
+        self._last_changes = self._leases.last_changes
+        self._aged_version = 0
+        """The version of the latest fill with an age. It copies the origin, and so counts as no change."""
         self._limits = LoadLimits(namespaces, lambda policy: policy.max_loads_per_second)
         self._settling = Settling(clock, namespaces, budgets)
         # These spare the paths of hits and plain writes a call. They are read-only.
@@ -193,19 +198,31 @@ class Loading:
         leases.stats.not_cacheable += is_known
         return is_known
 
-    def check(self, key: str, token: bytes, tags: Sequence[str], version: int) -> NotStored | None:
-        """Returns why a value that was loaded with this token must not be stored, or None.
+    def check(self, write: Set | WriteCollection, version: int) -> NotStored | None:
+        """Returns why a loaded value must not be stored, or None.
 
         `version` is that of the key's entry or tombstone, or 0.
         """
+        key, token, tags = write.key, write.lease_token, write.tags
         leased, invalidations = version_in(token), self._range_tombstones
         if leased <= max(version, invalidations.above(key, tags), invalidations.forgotten_for(key, tags)):
             return NotStored.LEASE_VOID if leased else NotStored.LEASE_UNKNOWN
         if not self._leases.is_held_with(key, token):
             return NotStored.LEASE_UNKNOWN
+        if self._has_old_reads(write) or self._last_changes.is_listed_after(tags, leased):
+            return NotStored.LEASE_VOID
         now = self._clock.now_ms()
-        end = self._settling.window_end(key, tags, self._leases.began(key, token, now))
+        end = self._settling.window_end(key, tags, self._leases.began(key, token, now), write.age_ms)
         return NotStored.LEASE_VOID if end is not None and end <= now else None
+
+    def _has_old_reads(self, write: Set | WriteCollection) -> bool:
+        """Whether the value may have been outdated before its lease was granted."""
+        key, token, tags, age_ms = write.key, write.lease_token, write.tags, write.age_ms
+        if not age_ms:
+            return False
+        began = self._leases.began(key, token, 0)
+        end = self._settling.window_end(key, tags, began, age_ms)
+        return (end is not None and end <= began) or self._leases.has_changed_within(key, token, tags, age_ms)
 
     def loaded(self, write: Set | WriteCollection, refusal: NotStored | None) -> None:
         """Passes a loaded value to the callers that wait for it. Call it before the value is stored.
@@ -213,18 +230,21 @@ class Loading:
         If it will not be stored, because of `refusal`, the lease ends.
         """
         key, token, leases = write.key, write.lease_token, self._leases
+        is_old = refusal is not None and self._has_old_reads(write)
         if isinstance(write, Set):
             leases.loader_ended(key, token, True)
-            if not write.collection and refusal is not NotStored.CONDITION:
+            if not (write.collection or is_old) and refusal is not NotStored.CONDITION:
                 value = None if write.absent else write.value
                 leases.share(key, token, AwaitedLoad.VALUE, value, refusal is not None)
-        elif write.loaded:
+        elif write.loaded and not is_old:
             leases.share(key, token, AwaitedLoad.COLLECTION, write.loaded, refusal is not None)
         if refusal is not None:
             leases.stats.refused += 1
             before = ", or within settle_seconds before it" if self._settling.covers(key) else ""
             voided = f"the key was deleted or invalidated during the load{before}"
-            leases.end_unstored(key, token, _NOT_STORED.get(refusal, voided))
+            leases.end_unstored(key, token, _OLD_READS if is_old else _NOT_STORED.get(refusal, voided))
+        elif write.age_ms:
+            self._aged_version = version_in(token)
 
     def store_collection(self, write: WriteCollection, store: Callable[[], T]) -> T:
         """Calls `store`, and ends the load even if its write is skipped or leaves no collection."""
@@ -276,6 +296,8 @@ class Loading:
 
     def written(self, key: str, version: int, packed: Packed) -> None:
         """Ends the key's loads, because this entry was stored."""
+        if version != self._aged_version:
+            self._last_changes.changed(key)
         if self.has_settle_windows:
             self._settling.stored(key, packed)
         if self._leases.may_exist:
@@ -283,6 +305,7 @@ class Loading:
 
     def void(self, key: str, version: int) -> None:
         """Voids the key's leases, because a change with this version outdates what their holders read."""
+        self._last_changes.changed(key)
         if self._leases.may_exist:
             self._leases.deleted(key, version)
 
@@ -300,6 +323,7 @@ class Loading:
     def invalidated(self, tombstone: RangeTombstone) -> None:
         """Opens the settle window of a tag or prefix. `check` finds the leases that it voids."""
         self._settling.invalidated(tombstone)
+        self._last_changes.invalidated(tombstone)
 
     # For those that must not overtake a load: replication, restores, exports and transactions
 
@@ -311,8 +335,16 @@ class Loading:
         """Returns the keys that have a `leased_version`."""
         return self._leases.leased_keys()
 
-    def needs_deletion(self, key: str) -> bool:
-        """Whether a write that finds no entry must count as a deletion, to void a lease or end a pause."""
+    def listed_for_deletion(self, prefix: str, tags: Sequence[str]) -> None:
+        """Outdates the loads that a listing cannot name: those with tags, and those without a lease yet."""
+        for tag in tags:
+            self._last_changes.tag_listed(tag, self._next_version())
+        if not tags:
+            self._last_changes.prefix_listed(prefix)
+
+    def write_missed(self, key: str) -> bool:
+        """Notes a write that has found no entry. Returns whether it must delete, to end a lease or pause."""
+        self._last_changes.changed(key)
         return self._leases.is_held(key) or self._leases.pause_of(key, False) is not None
 
     # For the verifier, whose loads give way to those that are needed
@@ -362,6 +394,7 @@ class Loading:
         """
         self._settling.term_began(is_holder, has_gap=may_have_split or not is_unbroken)
         self._settling.primaries_changed(was_primary, has_gap=not (is_first or is_unbroken))
+        self._last_changes.term_began(was_primary, has_gap=is_first or may_have_split or not is_unbroken)
         self._leases.keep_only(lambda key: is_unbroken and is_primary(key))
         self.borrows = has_other_members and len(self._origins.limited) > 0
         self._origins.term_began(borrows=has_other_members, is_unbroken=is_unbroken)

@@ -31,7 +31,8 @@ them a call gets RESOURCE_EXHAUSTED, unless the table says otherwise:
     unconfirmed transactions 16 MiB for all callers, and 32 MiB on a replica for its primaries
     export indexes           16 MiB for all callers; an export takes more passes
 
-The tables share a sixth of max_memory. When one drops a row:
+The tables share a sixth of max_memory. The times of the last changes take a fixed 4 % of that, and at most
+3 MiB. When another table drops a row:
 
     tombstones               callers notice nothing
     fences                   older loads under that prefix store nothing

@@ -114,10 +114,9 @@ def _rejection(
     version_differs = operation.if_version is not None and operation.if_version != stored.version
     if version_differs or (operation.if_present and not stored.version):
         return CollectionOutcome.CONFLICT
-    token = operation.lease_token
-    if not token:
+    if not operation.lease_token:
         return None
-    reason = shard.loading.check(operation.key, token, operation.tags, shard.version(operation.key))
+    reason = shard.loading.check(operation, shard.version(operation.key))
     shard.loading.loaded(operation, reason)
     return None if reason is None else CollectionOutcome.LEASE_VOID
 
@@ -132,7 +131,7 @@ def _write_to_missing(
     still hold an evicted collection.
     """
     has_window = shard.namespaces.of(operation.key).settle_ms > 0
-    outdates_loads = has_window or shard.loading.needs_deletion(operation.key)
+    outdates_loads = shard.loading.write_missed(operation.key) or has_window
     if outdates_loads and not operation.lease_token:
         ids = stored.ids_with(b"")
         return _put(shard, operation, stored, ids, None, now)[0] if ids else _remove(shard, operation.key)

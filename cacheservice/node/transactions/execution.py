@@ -165,7 +165,7 @@ def _stage_deletions(shard: Shard, operation: Transaction, keyspace: Keyspace) -
         key for key in operation.writes if not (key in staged or key == placeholder or keyspace.kind(key))
     ]
     for key in missed:
-        if shard.loading.needs_deletion(key):
+        if shard.loading.write_missed(key):
             staged[key] = keyspace.item(key)
     return missed
 

@@ -33,7 +33,7 @@ from cacheservice.node.operations import (
     WriteCollection,
 )
 from cacheservice.server.codecs import pages
-from cacheservice.server.codecs.decode import batch_size, key_, milliseconds, tags, token_, with_attempt
+from cacheservice.server.codecs.decode import aged_token, batch_size, key_, milliseconds, tags, with_attempt
 from cacheservice.server.codecs.pages import ROW_BYTES, size_of
 from cacheservice.store import tags_of
 from cacheservice.v1 import collections_pb2 as pb
@@ -549,7 +549,7 @@ def _write(
             "options.idempotency_key", f"at most {MAX_REQUEST_ID_BYTES} bytes", f"{len(request_id)}"
         )
     if_version = options.if_version if options.HasField("if_version") else None
-    token = token_(options.lease_token)
+    token, age_ms = aged_token(options.lease_token)
     decoded = WriteCollection(
         key_(request.key),
         write,
@@ -566,6 +566,7 @@ def _write(
         options.if_present,
         bulk_bytes,
     )
+    decoded.age_ms = age_ms
     return with_attempt(decoded, options)
 
 

@@ -53,6 +53,7 @@ from cacheservice.peer.v1 import peer_pb2
 from cacheservice.resp.transaction import Request as TransactionRequest
 from cacheservice.server.codecs import collections
 from cacheservice.v1 import cache_pb2 as pb
+from cacheservice.wire.ages import with_age
 from cacheservice.wire.flat import (
     FlatRequest,
     hash_request,
@@ -408,7 +409,8 @@ def _fill_set_request(request: driver_pb2.SetRequest, operation: Set) -> None:
         return
     request.load_seconds = operation.load_ms / 1_000
     request.stale_if_error_seconds = operation.stale_if_error_ms / 1_000
-    request.min_replicas, request.lease_token = operation.min_replicas, operation.lease_token
+    request.min_replicas = operation.min_replicas
+    request.lease_token = with_age(operation.lease_token, operation.age_ms)
     request.absent, request.collection = operation.absent, operation.collection
     request.exact_ttl = operation.exact_ttl
     if operation.expires_by_default is not None:
@@ -434,6 +436,7 @@ def _fill_delete_request(request: driver_pb2.DeleteRequest, operation: Delete) -
         request.if_version = operation.if_version
     if operation.cause is not None:
         request.cause = int(operation.cause)  # type: ignore[assignment]
+    request.loaded_within_seconds = operation.loaded_within_ms / 1_000
 
 
 def _fill_increment_request(request: pb.IncrementRequest, operation: Increment) -> None:

@@ -105,7 +105,7 @@ def write_operations(operations: list[Operation], deadline_ms: int) -> bytes | N
             write_sized(out, each.value)
             write_i64_le(out, each.ttl_ms)
             write_i64_le(out, each.stale_ms)
-        elif isinstance(each, Delete) and not each.if_version and each.cause is None:
+        elif isinstance(each, Delete) and each.is_plain():
             _begin_row(out, DELETE, each.key, each.request_id)
         elif isinstance(each, Increment):
             _begin_row(out, INCREMENT, each.key, each.request_id)

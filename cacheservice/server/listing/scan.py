@@ -320,7 +320,7 @@ class ClusterScan:
         if not request.read_only:
             orphans.before_page(prefix)
         page.following = await listing.fill(
-            page.found, prefix, term, position, rows, self._max_bytes, matches
+            page.found, prefix, term, position, rows, self._max_bytes, matches, request.tags[:]
         )
         if not request.read_only:
             await orphans.await_in_flight(prefix)
@@ -333,6 +333,9 @@ def _matcher(request: ScanRequest) -> Callable[[str], bool]:
         raise InvalidArgument.of("patterns", f"at most {MAX_PATTERNS}", str(len(request.patterns)))
     if request.include_values:
         raise InvalidArgument.of("include_values", "false with patterns", "true")
+    if request.tags:  # The store's index finds them.
+        prefix: str = request.prefix
+        return lambda key: key.startswith(prefix)
     tests = [Glob(pattern.encode()).matches for pattern in request.patterns]
 
     def matches(key: str) -> bool:

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from cacheservice.clock import ManualClock
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.listener import RedisListener
-from cacheservice.node.loading.settling import LONG_AGO, RoleHistory
+from cacheservice.node.loading.change_times import LONG_AGO, RoleHistory
 from cacheservice.node.node import Node
 from cacheservice.resp import scripting
 from cacheservice.server.app import NodeServer

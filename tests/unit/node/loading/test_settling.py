@@ -7,7 +7,7 @@ import pytest
 
 from cacheservice.key_filters import Field, with_shapes
 from cacheservice.node.changes import Change
-from cacheservice.node.loading.settling import LONG_AGO, MAX_FILTERS, MAX_TERMS, ChangeTimes
+from cacheservice.node.loading.change_times import LONG_AGO, MAX_FILTERS, MAX_TERMS, ChangeTimes
 from cacheservice.node.namespaces import NamespacePolicy
 from cacheservice.node.operations import Delete, GetOutcome, Increment, NotStored, Renew, Set, Touch
 from cacheservice.node.shard import merging, reading

@@ -131,25 +131,25 @@ def test_tables_share_one_limit_and_the_largest_of_the_largest_account_pays(budg
 
 
 def test_other_tables_do_not_displace_the_records_of_retries(shard: Shard) -> None:
-    shard.memory.table_limit = 20_000
+    limit = shard.memory.table_limit = shard.memory.tables + 20_000
     for number in range(30):
         shard.completions.add(f"k{number}", 1, as_retried(b"i"), 1, shard.clock.now_ms())
     for number in range(200):
         shard.tombstones.add([str(number)], 1, shard.clock.now_ms())
-    assert shard.memory.tables <= 20_000
+    assert shard.memory.tables <= limit
     assert all(shard.completions.result(f"k{number}", 1) for number in range(30))
     shard.completions.admit_write("k0", shard.clock.now_ms())
 
 
 def test_range_tombstones_that_a_restore_needs_displace_no_tombstones(shard: Shard) -> None:
-    shard.memory.table_limit = 2_000
+    limit = shard.memory.table_limit = shard.memory.tables + 2_000
     shard.range_tombstones.retain()
     shard.tombstones.add(["k"], 1, shard.clock.now_ms())
     for number in range(100):
         invalidate(shard, str(number))
     assert (len(shard.tombstones), len(shard.range_tombstones)) == (1, 100)
     shard.range_tombstones.release()
-    assert shard.memory.tables <= 2_000
+    assert shard.memory.tables <= limit
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 3), st.integers(0, 3), st.integers(0, 5))))
@@ -238,7 +238,7 @@ def test_leases_and_failed_loads_outlast_those_of_another_application(shard: Sha
 
 
 def check(shard: Shard, key: str, token: bytes, tags: list[str]) -> NotStored | None:
-    return shard.loading.check(key, token, tags, shard.version(key))
+    return shard.loading.check(Set(key, b"", tags=tuple(tags), lease_token=token), shard.version(key))
 
 
 def take(shard: Shard, key: str) -> bytes:

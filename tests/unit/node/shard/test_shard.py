@@ -290,11 +290,12 @@ def test_a_copy_that_does_not_fit_takes_the_older_one_with_it() -> None:
 
 
 def test_tombstones_are_bounded(at: Fixture) -> None:
-    most = at.shard.memory.table_limit // (ROW_BYTES + 1_000)
+    most = (at.shard.memory.table_limit - at.shard.memory.tables) // (ROW_BYTES + 1_000)
     for number in range(most + 10):
         merging.merge(at.shard, Change(f"{number:1000}", 1, None))
-    assert len(at.shard.tombstones) == most
-    assert sorted(map(int, at.shard.tombstones.keys())) == list(range(10, most + 10))
+    kept = len(at.shard.tombstones)
+    assert most - 4 <= kept <= most  # Tables evict 4 KiB at a time.
+    assert sorted(map(int, at.shard.tombstones.keys())) == list(range(most + 10 - kept, most + 10))
 
 
 def test_no_request_drops_expired_tombstones(at: Fixture) -> None:

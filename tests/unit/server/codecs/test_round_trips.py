@@ -275,11 +275,20 @@ def test_a_forwarded_operation_keeps_its_fields(operation: Make, result: Make) -
 
     # The receiver derives the first two. The others mean nothing without a request id or a lease.
     unsent = {"timeout_ms", "first_sent_at", "retry_window_ms", "ticket", "lease_ms", "waiting_node"}
+    unsent.add("age_ms")  # See the next test.
     for trip in (partial(forwarded, 1), partial(forwarded, 2), as_flat):
         assert trip is as_flat or trip(operation()) is not None
         assert lost(operation, trip, lease=ops.TO_LOAD) <= unsent
     for copies in (1, 2):
         assert not lost(result, partial(returned, copies))
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_forwarded_fill_keeps_its_age(count: int) -> None:
+    sent = ops.Set("k", b"v", lease_token=bytes(range(16)))
+    sent.age_ms = 70_000
+    arrived = forwarded(count, sent)
+    assert (arrived.lease_token, arrived.age_ms) == (sent.lease_token, 70_000)
 
 
 def test_fields_that_need_others_are_forwarded() -> None:
