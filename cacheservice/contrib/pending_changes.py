@@ -18,11 +18,11 @@ from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.commands import Commands
 from cacheservice.contrib.django_lock import HOLDER_MARK
 from cacheservice.contrib.key_patterns import KeyPattern
-from cacheservice.contrib.name_set import NameSet
 from cacheservice.contrib.shared_client import SharedClient
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import CacheServiceError, PermissionDenied, ResourceExhausted, format_key
 from cacheservice.limits import MIN_LEASE_SECONDS
+from cacheservice.util.name_set import NameSet
 from cacheservice.v1.cache_pb2 import SET_OUTCOME_STORED
 from cacheservice.v1.explain_pb2 import ExplainRequest
 

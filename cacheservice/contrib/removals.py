@@ -13,9 +13,9 @@ from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.contrib import failed_writes
 from cacheservice.contrib.failed_writes import FailedWrites, Kind
 from cacheservice.contrib.lifetime import is_long_lived
-from cacheservice.contrib.name_set import NameSet
 from cacheservice.errors import TRANSIENT, CacheServiceError, Unavailable
 from cacheservice.limits import MAX_INVALIDATED_TAGS
+from cacheservice.util.name_set import NameSet
 
 _log = logging.getLogger(__name__)
 

@@ -286,7 +286,7 @@ class Rules(Shop):
         assert caches["retained"].get("a") == "fits"
 
     def test_deletions_beyond_the_limit_are_repeated(self):
-        with patch("cacheservice.contrib.name_set.MAX_BYTES", 0), self.atomic():
+        with patch("cacheservice.util.name_set.MAX_BYTES", 0), self.atomic():
             cache.delete_many(range(1_500))
             self.change(4)
             assert (elsewhere(self.price), self.price()) == (3, 4)

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from cacheservice.contrib import name_set
-from cacheservice.contrib.name_set import NameSet
+from cacheservice.util import name_set
+from cacheservice.util.name_set import NameSet
 
 
 @pytest.mark.parametrize("limit", [0, 2_000, 1_000_000])
