@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 import redis
 
 from cacheservice import SyncClient
+from cacheservice.client.cluster.placement import ring_of
+from cacheservice.driver.v1 import driver_pb2, driver_pb2_grpc
 from cacheservice.testing import NodeProcess, ProcessCluster
 from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
+from tests.unit.server.uncached import report_of
 
 ROOT = Path(__file__).resolve().parents[2]
 BASELINE = (ROOT / "proto/BASELINE").read_text().strip()
@@ -129,6 +134,33 @@ def test_a_flush_costs_no_journaled_entry_during_an_update_or_after_its_rollback
         for node in cluster.running:
             replace(node, baseline)
         check_flushed()
+
+
+def test_a_node_of_the_baseline_refuses_a_report_of_uncached_calls_and_nothing_else(
+    tmp_path: Path, baseline: Path
+) -> None:
+    def send_batch(node: NodeProcess, key: str) -> list[tuple[int, int]]:
+        """Sends a report between two other operations, and returns the row and the code of each error."""
+        request = driver_pb2.ExchangeRequest(timeout_ms=30_000)
+        request.operations.operations.add().get.key = key
+        request.operations.operations.add(release=report_of(key, "no_tenant"))
+        request.operations.operations.add().set.key = key
+        with grpc.insecure_channel(node.address) as channel:
+            [response] = driver_pb2_grpc.DriverServiceStub(channel).Exchange(iter([request]), timeout=30)
+        assert response.operations.results[2].set.version
+        return [(each.index, each.status.code) for each in response.errors]
+
+    with ProcessCluster(1, *PATIENT, source=baseline, folder=tmp_path) as cluster:
+        old, new = cluster.running[0], cluster.add("new")
+        ring = ring_of(settled(cluster).running[0].topology())
+        keys = {ring.owners(f"user:{number}", 1)[0]: f"user:{number}" for number in range(50)}
+        refused = [(1, grpc.StatusCode.INVALID_ARGUMENT.value[0])]
+        assert send_batch(old, keys[old.node_id]) == refused
+        assert send_batch(old, keys[new.node_id]) == refused
+        assert send_batch(new, keys[old.node_id]) == refused
+        assert send_batch(new, keys[new.node_id]) == []
+        assert [each.calls for usage in new.stats().namespaces for each in usage.uncached] == [1]
+        assert not re.search("ERROR|lease_token", old.log.read_text() + new.log.read_text())
 
 
 def test_the_snapshots_and_journals_of_the_baseline_are_restored(tmp_path: Path, baseline: Path) -> None:

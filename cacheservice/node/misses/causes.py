@@ -19,7 +19,8 @@ from cacheservice.keys import FOLLOWER_NAMESPACE, NamespaceCounts
 from cacheservice.limits import TTL_FACTOR
 from cacheservice.node.misses.gaps import Gaps
 from cacheservice.node.misses.removals import MAX_EXTRA, SLOT_BYTES, MissCause, Removal, Removals
-from cacheservice.node.operations import DeleteCause
+from cacheservice.node.misses.uncached import UncachedCalls
+from cacheservice.node.operations import DeleteCause, UncachedReport
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.node.shard.observer import Deleter, ShardObserver
 from cacheservice.node.shard.stats.traffic import CALLER, MAX_NAME_LENGTH
@@ -106,6 +107,7 @@ class MissCauses(ShardObserver):
         self.removals = Removals(min(max(slots, MIN_REMOVALS), MAX_REMOVALS))
         self.gaps = Gaps(clock)
         self.by_namespace: dict[str, MissCounts] = {}
+        self.uncached = UncachedCalls()
         self.is_follower: Callable[[str], bool] = lambda caller: caller == FOLLOWER_NAMESPACE
         """Whether a caller's name is that of `cacheservice follow`."""
         self.evictions = NamespaceCounts(namespaces)
@@ -221,8 +223,12 @@ class MissCauses(ShardObserver):
             counts.compared += weight if found.detail & _IS_COMPARED else 0
             counts.unchanged += weight if found.detail & _IS_UNCHANGED else 0
 
+    def bypassed(self, name: str, key: str, report: UncachedReport, now: int) -> None:
+        self.uncached.add(name, key, report, now)
+
     def forget(self, name: str) -> None:
         self.by_namespace.pop(name, None)
+        self.uncached.forget(name)
 
     def explain(self, key: str) -> Explanation:
         """Returns why a read of the key misses."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from cacheservice.node.operations import DeleteCause, Lease, Verification
+from cacheservice.node.operations import DeleteCause, Lease, UncachedReport, Verification
 from cacheservice.node.shard.changes import ChangeFeed
 from cacheservice.node.shard.disk.disk import Disk
 from cacheservice.node.tombstones.tombstones import RangeTombstone
@@ -41,6 +41,9 @@ class ShardObserver(StoreObserver):
 
     def missed(self, name: str, key: str, weight: int, now: int) -> None:
         """Is called for a sampled miss that stands for `weight` misses. `name` is `Traffic.name_of(key)`."""
+
+    def bypassed(self, name: str, key: str, report: UncachedReport, now: int) -> None:
+        """Is called on the key's primary with a client's report. `name` is as for `missed`."""
 
     def forget(self, name: str) -> None:
         """Is called when a namespace is no longer counted separately, because others are busier."""

@@ -274,6 +274,9 @@ def read_collection(shard: Shard, operation: ReadCollection, now: int) -> Collec
 def release(shard: Shard, operation: Release) -> ReleaseResult:
     key = operation.key
     now = shard.clock.now_ms()
+    if operation.uncached is not None:
+        shard.recent_traffic.record_uncached(key, operation.uncached, now)
+        return ReleaseResult(False)
     if operation.too_large:
         shard.observer.refused(key)
     is_verification = shard.verifier.has_granted(key, operation.lease_token)

@@ -458,6 +458,8 @@ def _fill_release_request(request: driver_pb2.ReleaseLeaseRequest, operation: Re
     if (verification := operation.verification) is not None:
         request.verification.SetInParent()
         request.verification.differs, request.verification.digest = verification.differs, verification.digest
+    if (report := operation.uncached) is not None:
+        request.uncached.reason, request.uncached.calls = int(report.reason), report.calls  # type: ignore[assignment]
 
 
 def _fill_without_commands(request: peer_pb2.Transaction, operation: Transaction) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from heapq import nlargest
 from operator import attrgetter
 from typing import Final
@@ -11,6 +11,7 @@ from cacheservice.node.loading.loading import OriginFigures
 from cacheservice.node.misses.causes import MissCounts
 from cacheservice.node.misses.removals import MissCause
 from cacheservice.node.near_cache.holder import Holder
+from cacheservice.node.operations import UncachedReason
 from cacheservice.node.verification.verifier import Verdict, VerifiedHits
 from cacheservice.store import FACTORS, Store
 from cacheservice.v1 import admin_pb2 as pb
@@ -56,6 +57,11 @@ def fill_misses(usage: pb.NamespaceUsage, counts: MissCounts) -> None:
         expired = usage.expired
         expired.avoidable, expired.compared = counts.avoidable, counts.compared
         expired.unchanged = counts.unchanged
+
+
+def fill_uncached(usage: pb.NamespaceUsage, counts: Mapping[UncachedReason, int]) -> None:
+    for reason, calls in sorted(counts.items()):
+        usage.uncached.add(reason=reason.name.lower(), calls=calls)
 
 
 def fill_verified(usage: pb.NamespaceUsage, hits: VerifiedHits, now: int) -> None:

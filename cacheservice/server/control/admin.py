@@ -241,12 +241,13 @@ def _http_address(settings: Settings) -> str:
 
 
 async def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb.NamespaceUsage]:
-    """Joins the sizes of namespaces with their read counters. A namespace may have only one of the two."""
+    """Joins the sizes of namespaces with their reads and uncached calls. A namespace may lack any of them."""
     await node.scheduler.pause("statistics")
     gained = gains(node.shard, node.namespaces)
     await node.scheduler.pause("statistics")
     rows, traffic = [], node.shard.traffic()
-    for name in dict.fromkeys((*usage, *(name for name, counters in traffic.items() if any(counters.reads)))):
+    read = (name for name, counters in traffic.items() if any(counters.reads))
+    for name in dict.fromkeys((*usage, *read, *node.misses.uncached.by_namespace)):
         await node.scheduler.pause("statistics")
         entries, size, saved = usage.get(name, (0, 0, 0))
         counters = traffic.get(name) or TrafficCounters()
@@ -265,6 +266,8 @@ async def _namespaces(usage: Mapping[str, NamespaceSize], node: Node) -> list[pb
         )
         if misses := node.misses.by_namespace.get(name):
             stats_codec.fill_misses(rows[-1], misses)
+        if uncached := node.misses.uncached.by_namespace.get(name):
+            stats_codec.fill_uncached(rows[-1], uncached)
         if verified := node.verifier.by_namespace.get(name):
             stats_codec.fill_verified(rows[-1], verified, node.now_ms())
     return rows

@@ -103,6 +103,10 @@ class Explainer:
                     cause=cause.name.lower(), seconds_ago=seconds_ago, pattern=pattern, caller=caller
                 )
             )
+        if (last := node.misses.uncached.last_of(key)) is not None:
+            reason, reported_at = last
+            response.uncached.reason = reason.name.lower()
+            response.uncached.seconds_ago = (now - reported_at) / 1_000
         return response
 
 

@@ -228,6 +228,16 @@ class NodeMetrics:
             ),
         )
         series.counter(
+            "cacheservice.uncached_calls",
+            "{call}",
+            "Calls for this node's keys that ran without the cache or stored nothing, by clients' reports.",
+            (
+                (((NAMESPACE, name), ("cacheservice.reason", reason.name.lower())), calls)
+                for name, counts in list(self._node.misses.uncached.by_namespace.items())
+                for reason, calls in list(counts.items())
+            ),
+        )
+        series.counter(
             "cacheservice.colocated.evictions",
             "{entry}",
             "Evicted entries of colocated namespaces that had no time to live.",

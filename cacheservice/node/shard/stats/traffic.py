@@ -9,7 +9,7 @@ from random import Random
 from typing import Final
 
 from cacheservice.keys import namespace_of
-from cacheservice.node.operations import GetOutcome
+from cacheservice.node.operations import GetOutcome, UncachedReport
 from cacheservice.node.shard.observer import ShardObserver
 from cacheservice.node.shard.stats.busiest_names import BusiestNames
 from cacheservice.node.shard.stats.hot_keys import HotKeyDetector
@@ -167,6 +167,10 @@ class Traffic(Sampler):
     def record_local(self, key: str, reads: int, is_missing: bool, saved_ms: int, now: int) -> None:
         """Buffers reads that a near cache has served. `saved_ms` is that of each."""
         self._add(reads, (key,), (LOCAL_MISS if is_missing else LOCAL_HIT,), (saved_ms,), now)
+
+    def record_uncached(self, key: str, report: UncachedReport, now: int) -> None:
+        """Passes a report on. It is a use of its namespace, which may have no other traffic."""
+        self.observer.bypassed(self.namespaces.use(namespace_of(key)), key, report, now)
 
     def _add(
         self, weight: int, keys: Sequence[str], kinds: Sequence[int], saved_ms: Sequence[int], now: int

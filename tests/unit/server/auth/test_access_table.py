@@ -32,6 +32,7 @@ ALL = KNOWN | REGIONS | {"nobody.test", "token of nobody"}
 
 CART = {"key": "cart:1"}
 LEASE = {**CART, "lease_token": bytes(16)}
+REPORT: dict[str, Any] = {"uncached": {"calls": 1}}
 TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/Get", {"key": "product:1"}, KNOWN),
     ("CacheService/Get", {"key": "user:1"}, OPERATORS),
@@ -52,6 +53,12 @@ TABLE: list[tuple[str, dict[str, Any], set[str]]] = [
     ("CacheService/GetOrLease", {"key": "cart:loaded", "lease_seconds": 0.1}, SHOP),
     ("CacheService/GetOrLease", {"key": "product:loaded", "lease_seconds": 0.1}, OPERATORS),
     ("CacheService/ReleaseLease", LEASE, SHOP),
+    ("DriverService/Exchange", {"operations": {"operations": [{"release": CART | REPORT}]}}, SHOP),
+    (
+        "DriverService/Exchange",
+        {"operations": {"operations": [{"release": {"key": "product:1"} | REPORT}]}},
+        OPERATORS,
+    ),
     ("DriverService/RenewLeases", {"leases": [LEASE]}, SHOP),
     ("DriverService/Revoke", {**CART, "request_id": 7}, SHOP),
     ("DriverService/Revoke", {"key": "product:1", "request_id": 7}, OPERATORS),

@@ -97,6 +97,7 @@ NESTED: dict[str, Make] = {
     "load_failure": partial(ops.LoadFailure, "error", 5),
     "fallback": HIT,
     "verification": partial(ops.Verification, True),
+    "uncached": partial(ops.UncachedReport, ops.UncachedReason.NO_TENANT),
     "upload": partial(ops.Upload, bytes(16), 1, True, 5),
 }
 GIVEN = {name: make() for name, make in NESTED.items()} | {
@@ -301,6 +302,7 @@ def test_fields_that_need_others_are_forwarded() -> None:
         GET(lease=ops.TO_LOAD, in_loader=True),
         GET(lease=flags - ops.TO_LOAD - ops.VERIFIES),
         *[ops.Release("k", b"token", verification=each) for _, each in variants(NESTED["verification"])],
+        *[ops.Release("k", b"", uncached=each) for _, each in variants(NESTED["uncached"])],
         *[
             SET(collection=True, upload=each)
             for _, each in variants(NESTED["upload"], id=b"x" * 16, commits=True)

@@ -23,6 +23,7 @@ from cacheservice.v1.cache_pb2_grpc import CacheServiceStub
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.fetching import Samples, fetch, samples_of
 from tests.unit.server.telemetry.stale import VERIFIED, find_stale
+from tests.unit.server.uncached import report_of, send
 
 pytestmark = pytest.mark.usefixtures("transport")
 
@@ -52,6 +53,7 @@ async def used(stack: AsyncExitStack) -> list[NodeServer]:
         await calls.Set(pb.SetRequest(key="slow:secret", value=b"v", load_seconds=LOAD_SECONDS))
         for _ in range(4):
             await calls.Get(pb.GetRequest(key="slow:secret"))
+    await send(address_of(first), report_of("cart:secret", "no_tenant", 3))
     return [first, second]
 
 
@@ -72,6 +74,7 @@ async def test_metrics_count_each_operation_once_and_contain_no_keys(stack: Asyn
     assert total("cacheservice_namespace_entries", namespace="user") == 2 * 49
     assert total("cacheservice_store_entries") == 2 * 50
     assert total("cacheservice_cluster_members", member_state="alive") == 2 * 2
+    assert total("cacheservice_uncached_calls_total", namespace="cart", reason="no_tenant") == 3
     assert total("cacheservice_replicas_missing") == 0
     assert total("cacheservice_node_ready") == 2
     assert total("cacheservice_batch_duration_seconds_count", batch_waited_for="owners") > 0
