@@ -21,6 +21,7 @@ from cacheservice.cli.near_caches import near_cache_gains, print_near_caches
 from cacheservice.cli.output import DEFAULT_TARGET, Json, Target, pluralize, print_json, run, split_targets
 from cacheservice.cli.status import print_problems, status_of_targets
 from cacheservice.cli.tables import build_table, console_for_tables, print_table
+from cacheservice.cli.uncached import print_uncached
 from cacheservice.cli.usage import (
     MIB,
     SLOW_CALL_COLUMNS,
@@ -33,7 +34,8 @@ from cacheservice.cli.usage import (
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.explain.advice import advise
 from cacheservice.explain.loads import concurrent_loads
-from cacheservice.explain.namespaces import merge_namespaces
+from cacheservice.explain.namespaces import NamespaceFigures, merge_namespaces
+from cacheservice.explain.uncached import uncached_calls
 from cacheservice.ring import colocated_in
 from cacheservice.status import ClusterStatus
 from cacheservice.util.units import format_duration
@@ -113,6 +115,7 @@ def _print_stats(target: str, status: ClusterStatus, *, json: bool, counters: bo
                 "nodes": [_as_dict(response) for response in found],
                 "hit_ratio": _overall_hit_ratio(found),
                 "advice": [each._asdict() for each in advise(found)],
+                "uncached": [each._asdict() for each in uncached_calls(_namespaces_of(found))],
                 "near_cache_gains": near_cache_gains(found),
                 "concurrent_loads": [each._asdict() for each in concurrent_loads(found)],
                 **({"colocated": [each._asdict() for each in colocated]} if colocated else {}),
@@ -234,8 +237,12 @@ def colocated_usage(topology: Topology, found: Sequence[StatsResponse]) -> list[
     return colocated
 
 
+def _namespaces_of(found: Sequence[StatsResponse]) -> list[NamespaceFigures]:
+    return merge_namespaces(usage for response in found for usage in response.namespaces)
+
+
 def _print_explanations(found: Sequence[StatsResponse]) -> None:
-    namespaces = merge_namespaces(usage for response in found for usage in response.namespaces)
+    namespaces = _namespaces_of(found)
     causes = [(each.name or "(none)", each.describe_misses()) for each in namespaces if each.misses]
     verified = [(each.name or "(none)", each.describe_staleness()) for each in namespaces if each.verified]
     for title, rows in (("misses by cause", causes[:_NAMESPACES_SHOWN]), ("staleness", verified)):
@@ -244,6 +251,7 @@ def _print_explanations(found: Sequence[StatsResponse]) -> None:
             table = build_table(("namespace", title), rows)
             table.columns[-1].no_wrap = False  # A terminal would cut off the sentence, and the namespace.
             console_for_tables().print(table)
+    print_uncached(uncached_calls(namespaces))
     if advice := advise(found):
         print("", *(each.text for each in advice), sep="\n")
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from cacheservice.errors import format_key
 from cacheservice.explain.namespaces import CAUSES
+from cacheservice.explain.uncached import wording_of
 from cacheservice.util.units import format_duration
 from cacheservice.v1.explain_pb2 import ExplainedEntry, ExplainedLoads, ExplainedMiss, ExplainResponse
 
@@ -22,6 +23,10 @@ def describe_key(response: ExplainResponse) -> dict[str, str]:
     if is_missing and not (facts and response.miss.cause in _WITHOUT_REMOVAL):
         facts.append(_miss(response.miss))
     lines = {"state": "; ".join(["missing" if is_missing else _state(response.entry), *facts])}
+    if response.HasField("uncached"):
+        text, remedy = wording_of(response.uncached.reason)
+        ago = format_duration(response.uncached.seconds_ago)
+        lines |= {"uncached": f"{text}, {ago} ago", "remedy": remedy}
     if response.HasField("entry"):
         entry = response.entry
         lines |= {

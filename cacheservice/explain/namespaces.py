@@ -1,4 +1,4 @@
-"""The misses and the verified hits of each namespace, on all nodes together."""
+"""The misses, uncached calls and verified hits of each namespace, on all nodes together."""
 
 from __future__ import annotations
 
@@ -45,6 +45,8 @@ class NamespaceFigures:
     verified: Counter[str] = field(default_factory=Counter)
     """Verified hits by verdict."""
     stale_seconds_ago: float = math.inf
+    uncached: Counter[str] = field(default_factory=Counter)
+    """The calls that clients have reported, by reason."""
 
     @property
     def reads(self) -> int:
@@ -58,6 +60,7 @@ class NamespaceFigures:
         self.causes += Counter({**known, "unknown": usage.misses - sum(known.values())})
         self.expired += Counter({each.name: count for each, count in usage.expired.ListFields()})
         self.verified += Counter({verdict: getattr(usage.verified, verdict) for verdict in _VERDICTS})
+        self.uncached.update({each.reason: each.calls for each in usage.uncached})
         if usage.verified.stale:
             self.stale_seconds_ago = min(self.stale_seconds_ago, usage.verified.stale_seconds_ago)
 
@@ -81,7 +84,7 @@ class NamespaceFigures:
 
 
 def merge_namespaces(usages: Iterable[NamespaceUsage]) -> list[NamespaceFigures]:
-    """Adds up the nodes' figures. Returns the namespaces that were read, the most misses first."""
+    """Adds up the nodes' figures. Returns them as `by_misses` does."""
     by_name: dict[str, NamespaceFigures] = {}
     for usage in usages:
         by_name.setdefault(usage.namespace, NamespaceFigures(usage.namespace)).add(usage)
@@ -89,5 +92,5 @@ def merge_namespaces(usages: Iterable[NamespaceUsage]) -> list[NamespaceFigures]
 
 
 def by_misses(namespaces: Iterable[NamespaceFigures]) -> list[NamespaceFigures]:
-    """Returns the namespaces that were read, the most misses first."""
-    return sorted((each for each in namespaces if each.reads), key=lambda each: -each.misses)
+    """Returns the namespaces that were read or had uncached calls, the most misses first."""
+    return sorted((each for each in namespaces if each.reads or each.uncached), key=lambda each: -each.misses)

@@ -16,6 +16,7 @@ from cacheservice.errors import CacheServiceError
 from cacheservice.explain.advice import advise_on
 from cacheservice.explain.loads import concurrent_loads
 from cacheservice.explain.namespaces import CAUSES, NamespaceFigures, by_misses
+from cacheservice.explain.uncached import uncached_calls
 from cacheservice.limits import BIG_KEYS_SECONDS, big_keys_pause
 from cacheservice.membership import Member
 from cacheservice.node.node import Node
@@ -102,6 +103,7 @@ class ClusterReport:
             "status": status,
             "causes": CAUSES,
             "advice": [each.text for each in advise_on(namespaces, stats)],
+            "uncached": [each._asdict() for each in uncached_calls(namespaces)],
             "concurrent_loads": [each._asdict() for each in concurrent_loads(stats)],
             "staleness": _staleness(namespaces),
         }

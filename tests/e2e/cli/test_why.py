@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator
 from contextlib import suppress
@@ -12,7 +13,9 @@ from typer.testing import CliRunner
 from cacheservice.cli.main import app
 from cacheservice.client import SyncClient
 from cacheservice.errors import InvalidArgument
+from cacheservice.explain.uncached import REASONS
 from cacheservice.testing import LocalCluster, wait_until
+from tests.unit.server.uncached import report_of, send
 
 
 def cli(*arguments: str) -> str:
@@ -77,3 +80,24 @@ def test_the_primary_learns_of_a_value_that_another_node_has_refused(addresses: 
         with SyncClient(address, routing="proxy", timeout=10) as cache, suppress(InvalidArgument):
             cache.set(key, bytes(1_001))
         wait_until(lambda key=key: states(key, addresses) == {"missing; too large to store"}, "it is known")  # type: ignore[misc]
+
+
+def test_why_and_stats_name_the_reason_of_uncached_calls(addresses: list[str]) -> None:
+    name, (text, remedy) = "[red]\x1b[2J", REASONS["transaction"]
+    for address in addresses:
+        asyncio.run(send(address, report_of(f"{name}:1", "transaction", 400)))
+    for address in addresses:
+        lines = dict(
+            each.split(maxsplit=1) for each in cli("why", f"{name}:1", "--target", address).splitlines()
+        )
+        assert (lines["uncached"].rpartition(", ")[0], lines["remedy"]) == (text, remedy)
+    assert (
+        json.loads(cli("why", f"{name}:1", "--json", "--target", address))["uncached"]["reason"]
+        == "transaction"
+    )
+    printed = cli("stats", "--target", address)
+    assert f"{json.dumps(name)} 1,200 {text} {remedy}" in " ".join(printed.split())
+    assert "\x1b" not in printed
+    assert json.loads(cli("stats", "--json", "--target", address))["uncached"] == [
+        {"namespace": name, "reason": "transaction", "calls": 1_200, "text": text, "remedy": remedy}
+    ]

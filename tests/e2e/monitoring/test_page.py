@@ -17,6 +17,7 @@ import pytest
 from playwright.async_api import Page, expect
 
 from cacheservice.client import Client
+from cacheservice.explain.uncached import REASONS
 from cacheservice.resp.scripting import DISABLED
 from cacheservice.server.app import NodeServer
 from cacheservice.telemetry.latency import CallWaits
@@ -27,6 +28,8 @@ from tests.e2e.processes import wait_settled
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.fetching import fetch
 from tests.unit.server.telemetry.stale import VERIFIED, find_stale
+from tests.unit.server.uncached import report_of as uncached
+from tests.unit.server.uncached import send
 
 RED = "rgb(180, 35, 24)"
 HOSTILE = "<img src=x onerror=document.title='hurt'>"
@@ -163,6 +166,23 @@ async def test_misses_are_shown_by_cause_with_advice(stack: AsyncExitStack, brow
     causes = ["100 % not seen before", "75 % invalidated by prefix, 25 % not seen before"]
     await expect(browser_page.locator("#misses td:last-child")).to_have_text(causes)
     await expect(browser_page.locator("#advice li").first).to_contain_text(f"of the misses of {HOSTILE!r}")
+
+
+async def test_uncached_calls_are_shown_with_their_remedies_also_on_a_phone(
+    stack: AsyncExitStack, browser_page: Page
+) -> None:
+    node = await started(stack, http_listen="127.0.0.1:0", http_keys="shown")
+    await send(address_of(node), uncached(f"{HOSTILE}:1", "no_tenant", 1_200), uncached("motd", "closure"))
+    await browser_page.set_viewport_size({"width": 360, "height": 700})
+    await open_paused(browser_page, node)
+    cells = [HOSTILE, "1,200", *REASONS["no_tenant"], "(none)", "1", *REASONS["closure"]]
+    await expect(browser_page.locator("#reasons td")).to_have_text(cells)
+    await expect(browser_page.get_by_role("heading", name="Why reads miss")).to_be_visible()
+    await browser_page.get_by_label("Explain a key").fill(f"{HOSTILE}:1")
+    await browser_page.get_by_label("Explain a key").press("Enter")
+    await expect(browser_page.locator("#answer dd")).to_contain_text(list(REASONS["no_tenant"]))
+    assert await browser_page.evaluate("document.documentElement.scrollWidth") <= 360
+    assert await browser_page.title() != "hurt"
 
 
 async def test_a_stale_entry_marks_its_namespace(stack: AsyncExitStack, browser_page: Page) -> None:
