@@ -2736,7 +2736,10 @@ type ScanRequest struct {
 	// then have only `key`, may repeat, and may be more than page_size. Not with include_values.
 	Patterns []string `protobuf:"bytes,5,rep,name=patterns,proto3" json:"patterns,omitempty"`
 	// True if the caller will delete nothing because of this scan, as in a backup. Replicas then drop no entries.
-	ReadOnly      bool `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	ReadOnly bool `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
+	// Up to 1,000 tags. A scan with `patterns` then ignores those, and finds the readable keys whose entries have one of
+	// the tags. Values with such a tag that are being loaded will not be stored, so it needs the right to invalidate them.
+	Tags          []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2811,6 +2814,13 @@ func (x *ScanRequest) GetReadOnly() bool {
 		return x.ReadOnly
 	}
 	return false
+}
+
+func (x *ScanRequest) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
 }
 
 // A page of entries.
@@ -3618,7 +3628,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\fover_seconds\x18\x02 \x01(\x01R\voverSeconds\"V\n" +
 	"\x18InvalidatePrefixResponse\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\x04R\aremoved\x12 \n" +
-	"\vunreachable\x18\x02 \x03(\tR\vunreachable\"\xc1\x01\n" +
+	"\vunreachable\x18\x02 \x03(\tR\vunreachable\"\xd5\x01\n" +
 	"\vScanRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -3626,7 +3636,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12%\n" +
 	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\x12\x1a\n" +
 	"\bpatterns\x18\x05 \x03(\tR\bpatterns\x12\x1b\n" +
-	"\tread_only\x18\x06 \x01(\bR\breadOnly\"\x8e\x01\n" +
+	"\tread_only\x18\x06 \x01(\bR\breadOnly\x12\x12\n" +
+	"\x04tags\x18\a \x03(\tR\x04tags\"\x8e\x01\n" +
 	"\fScanResponse\x124\n" +
 	"\aentries\x18\x01 \x03(\v2\x1a.cacheservice.v1.EntryInfoR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12 \n" +

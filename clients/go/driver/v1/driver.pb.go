@@ -108,8 +108,6 @@ const (
 	NotStoredReason_NOT_STORED_REASON_STAGED NotStoredReason = 100
 	// The key's primary lacks earlier pieces of the upload, as after a failover. Begin again, with another id.
 	NotStoredReason_NOT_STORED_REASON_UPLOAD_UNKNOWN NotStoredReason = 101
-	// The token has an age, in which the key may have changed. The lease has ended.
-	NotStoredReason_NOT_STORED_REASON_OLD_READS NotStoredReason = 102
 )
 
 // Enum value maps for NotStoredReason.
@@ -122,7 +120,6 @@ var (
 		4:   "NOT_STORED_REASON_NO_TTL",
 		100: "NOT_STORED_REASON_STAGED",
 		101: "NOT_STORED_REASON_UPLOAD_UNKNOWN",
-		102: "NOT_STORED_REASON_OLD_READS",
 	}
 	NotStoredReason_value = map[string]int32{
 		"NOT_STORED_REASON_UNSPECIFIED":    0,
@@ -132,7 +129,6 @@ var (
 		"NOT_STORED_REASON_NO_TTL":         4,
 		"NOT_STORED_REASON_STAGED":         100,
 		"NOT_STORED_REASON_UPLOAD_UNKNOWN": 101,
-		"NOT_STORED_REASON_OLD_READS":      102,
 	}
 )
 
@@ -456,7 +452,7 @@ type LeaseOptions struct {
 	// Only between nodes: the node at which the caller waits. The key's primary tells it when to read again.
 	WaitingNode string `protobuf:"bytes,13,opt,name=waiting_node,json=waitingNode,proto3" json:"waiting_node,omitempty"`
 	// True: the caller only wants to store a value later if the key is unchanged. The lease expires at once, so nobody
-	// waits for it, and its token stores like that of any expired lease.
+	// waits for it, and its token stores like that of any expired lease. It is granted beside running loads too.
 	Watches bool `protobuf:"varint,14,opt,name=watches,proto3" json:"watches,omitempty"`
 	// Only between nodes: a hash that tells the caller's client from others, so that they share the permits fairly.
 	Client        uint32 `protobuf:"varint,15,opt,name=client,proto3" json:"client,omitempty"`
@@ -979,7 +975,7 @@ func (x *GetResponse) GetRefreshMs() uint64 {
 // If a loaded value may have been read before its lease arrived, as in a snapshot, append its age to lease_token: the
 // milliseconds from the earliest such read to that arrival, rounded up, as four bytes, the most significant first. The
 // value is then stored, or passed to waiting callers, only if its key, tags and prefixes have not changed in that time.
-// Otherwise the reason is OLD_READS. A node that knows no ages responds with LEASE_UNKNOWN, and keeps the lease:
+// Otherwise the reason is LEASE_VOID. A node that knows no ages responds with LEASE_UNKNOWN, and keeps the lease:
 // release it with the plain token. The lease_token of CollectionOptions takes an age too.
 type SetRequest struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
@@ -1846,9 +1842,13 @@ type DeleteRequest struct {
 	IfVersion *uint64                `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
 	Attempt   *v1.Attempt            `protobuf:"bytes,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// Set if a client library deletes on its own. Later misses get this cause, and no deletion is counted.
-	Cause         DeleteCause `protobuf:"varint,100,opt,name=cause,proto3,enum=cacheservice.driver.v1.DeleteCause" json:"cause,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Cause DeleteCause `protobuf:"varint,100,opt,name=cause,proto3,enum=cacheservice.driver.v1.DeleteCause" json:"cause,omitempty"`
+	// Not 0: repeats a deletion after a database commit. It voids the key's leases, but removes an entry only if a loader
+	// has stored it within so many seconds, and nothing has written it since. For any other, the outcome is CONFLICT.
+	// if_version is then ignored. Set it to 1, so that a node that does not know this field removes nothing.
+	LoadedWithinSeconds float64 `protobuf:"fixed64,101,opt,name=loaded_within_seconds,json=loadedWithinSeconds,proto3" json:"loaded_within_seconds,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *DeleteRequest) Reset() {
@@ -1907,6 +1907,13 @@ func (x *DeleteRequest) GetCause() DeleteCause {
 		return x.Cause
 	}
 	return DeleteCause_DELETE_CAUSE_UNSPECIFIED
+}
+
+func (x *DeleteRequest) GetLoadedWithinSeconds() float64 {
+	if x != nil {
+		return x.LoadedWithinSeconds
+	}
+	return 0
 }
 
 // Extends cacheservice.v1.BatchGetRequest.
@@ -7844,13 +7851,14 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x12RenewLeasesRequest\x129\n" +
 	"\x06leases\x18\x01 \x03(\v2!.cacheservice.driver.v1.HeldLeaseR\x06leases\"/\n" +
 	"\x13RenewLeasesResponse\x12\x18\n" +
-	"\arenewed\x18\x01 \x03(\bR\arenewed\"\xc3\x01\n" +
+	"\arenewed\x18\x01 \x03(\bR\arenewed\"\xf7\x01\n" +
 	"\rDeleteRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\"\n" +
 	"\n" +
 	"if_version\x18\x02 \x01(\x04H\x00R\tifVersion\x88\x01\x01\x122\n" +
 	"\aattempt\x18\x03 \x01(\v2\x18.cacheservice.v1.AttemptR\aattempt\x129\n" +
-	"\x05cause\x18d \x01(\x0e2#.cacheservice.driver.v1.DeleteCauseR\x05causeB\r\n" +
+	"\x05cause\x18d \x01(\x0e2#.cacheservice.driver.v1.DeleteCauseR\x05cause\x122\n" +
+	"\x15loaded_within_seconds\x18e \x01(\x01R\x13loadedWithinSecondsB\r\n" +
 	"\v_if_version\"\xf1\x01\n" +
 	"\x0fBatchGetRequest\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\x12H\n" +
@@ -8351,7 +8359,7 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x12AWAITED_LOAD_VALUE\x10\x01\x12\x1b\n" +
 	"\x17AWAITED_LOAD_COLLECTION\x10\x02\x12\x1e\n" +
 	"\x1aAWAITED_LOAD_NOT_CACHEABLE\x10\x03\x12\x17\n" +
-	"\x13AWAITED_LOAD_FAILED\x10\x04*\x9f\x02\n" +
+	"\x13AWAITED_LOAD_FAILED\x10\x04*\xfe\x01\n" +
 	"\x0fNotStoredReason\x12!\n" +
 	"\x1dNOT_STORED_REASON_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bNOT_STORED_REASON_CONDITION\x10\x01\x12 \n" +
@@ -8359,8 +8367,7 @@ const file_cacheservice_driver_v1_driver_proto_rawDesc = "" +
 	"\x1fNOT_STORED_REASON_LEASE_UNKNOWN\x10\x03\x12\x1c\n" +
 	"\x18NOT_STORED_REASON_NO_TTL\x10\x04\x12\x1c\n" +
 	"\x18NOT_STORED_REASON_STAGED\x10d\x12$\n" +
-	" NOT_STORED_REASON_UPLOAD_UNKNOWN\x10e\x12\x1f\n" +
-	"\x1bNOT_STORED_REASON_OLD_READS\x10f*\xd8\x02\n" +
+	" NOT_STORED_REASON_UPLOAD_UNKNOWN\x10e*\xd8\x02\n" +
 	"\x0eUncachedReason\x12\x1f\n" +
 	"\x1bUNCACHED_REASON_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bUNCACHED_REASON_TRANSACTION\x10\x01\x12\x1d\n" +

@@ -285,6 +285,7 @@ export interface ScanRequest {
   includeValues: boolean;
   patterns: string[];
   readOnly: boolean;
+  tags: string[];
 }
 
 export interface ScanResponse {
@@ -2922,7 +2923,7 @@ export const InvalidatePrefixResponse: MessageFns<InvalidatePrefixResponse> = {
 };
 
 function createBaseScanRequest(): ScanRequest {
-  return { prefix: "", pageSize: 0, pageToken: "", includeValues: false, patterns: [], readOnly: false };
+  return { prefix: "", pageSize: 0, pageToken: "", includeValues: false, patterns: [], readOnly: false, tags: [] };
 }
 
 export const ScanRequest: MessageFns<ScanRequest> = {
@@ -2944,6 +2945,9 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     }
     if (message.readOnly !== false) {
       writer.uint32(48).bool(message.readOnly);
+    }
+    for (const v of message.tags) {
+      writer.uint32(58).string(v!);
     }
     return writer;
   },
@@ -3009,6 +3013,14 @@ export const ScanRequest: MessageFns<ScanRequest> = {
             message.readOnly = reader.bool();
             continue;
           }
+          case 7: {
+            if (tag !== 58) {
+              break;
+            }
+
+            message.tags.push(reader.string());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3032,6 +3044,7 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     message.includeValues = object.includeValues ?? false;
     message.patterns = object.patterns?.map((e) => e) || [];
     message.readOnly = object.readOnly ?? false;
+    message.tags = object.tags?.map((e) => e) || [];
     return message;
   },
 };

@@ -88,7 +88,6 @@ export enum NotStoredReason {
   NO_TTL = 4,
   STAGED = 100,
   UPLOAD_UNKNOWN = 101,
-  OLD_READS = 102,
   UNRECOGNIZED = -1,
 }
 
@@ -276,6 +275,7 @@ export interface DeleteRequest {
   ifVersion?: bigint | undefined;
   attempt: Attempt | undefined;
   cause: DeleteCause;
+  loadedWithinSeconds: number;
 }
 
 export interface BatchGetRequest {
@@ -2684,7 +2684,7 @@ export const RenewLeasesResponse: MessageFns<RenewLeasesResponse> = {
 };
 
 function createBaseDeleteRequest(): DeleteRequest {
-  return { key: "", ifVersion: undefined, attempt: undefined, cause: 0 };
+  return { key: "", ifVersion: undefined, attempt: undefined, cause: 0, loadedWithinSeconds: 0 };
 }
 
 export const DeleteRequest: MessageFns<DeleteRequest> = {
@@ -2703,6 +2703,9 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
     }
     if (message.cause !== 0) {
       writer.uint32(800).int32(message.cause);
+    }
+    if (message.loadedWithinSeconds !== 0) {
+      writer.uint32(809).double(message.loadedWithinSeconds);
     }
     return writer;
   },
@@ -2752,6 +2755,14 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
             message.cause = reader.int32() as any;
             continue;
           }
+          case 101: {
+            if (tag !== 809) {
+              break;
+            }
+
+            message.loadedWithinSeconds = reader.double();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -2777,6 +2788,7 @@ export const DeleteRequest: MessageFns<DeleteRequest> = {
       ? Attempt.fromPartial(object.attempt)
       : undefined;
     message.cause = object.cause ?? 0;
+    message.loadedWithinSeconds = object.loadedWithinSeconds ?? 0;
     return message;
   },
 };
