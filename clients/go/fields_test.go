@@ -62,7 +62,7 @@ func sent(operation *driver.KeyOperation, rows int) *driver.ExchangeRequest {
 	if set := operation.GetSet(); set != nil {
 		b.kind = setCall(set).kind
 	} else if r := operation.GetDelete(); r != nil {
-		b.kind = deleteCall(r.Key, r.IfVersion, r.Cause).kind
+		b.kind = deleteCallOf(r).kind
 	}
 	return b.request(time.Time{}, clock{})
 }

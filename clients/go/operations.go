@@ -87,10 +87,13 @@ func (c *cluster) discardOutdated(ctx context.Context, write *call) {
 const byApplication = driver.DeleteCause_DELETE_CAUSE_UNSPECIFIED
 
 func deleteCall(key string, version *uint64, cause driver.DeleteCause) *call {
-	request := &driver.DeleteRequest{Key: strings.Clone(key), IfVersion: version, Cause: cause}
+	return deleteCallOf(&driver.DeleteRequest{Key: strings.Clone(key), IfVersion: version, Cause: cause})
+}
+
+func deleteCallOf(request *driver.DeleteRequest) *call {
 	operation := &driver.KeyOperation{Operation: &driver.KeyOperation_Delete{Delete: request}}
-	c := &call{key: key, operation: operation, attempt: &request.Attempt, once: version != nil}
-	if version == nil && cause == byApplication {
+	c := &call{key: request.Key, operation: operation, attempt: &request.Attempt, once: request.IfVersion != nil}
+	if !c.once && request.Cause == byApplication && request.LoadedWithinSeconds == 0 {
 		c.kind = deleteColumns
 	}
 	return c

@@ -37,7 +37,7 @@ def test_the_fake_and_a_cluster_pass_the_same_tests(cluster: ProcessCluster) -> 
     race = ["-race"] if os.environ.get("SOAK") else []
     go("vet", "./...")
     target = ",".join(cluster.addresses)
-    packages = ".", "./grpccache", "./internal/near", "./example/..."
+    packages = ".", "./grpccache", "./internal/near", "./internal/uncached", "./example/..."
     output = go("test", "-v", "-vet=off", "-count=1", *race, *packages, CACHESERVICE_TARGET=target)
     assert "--- PASS: TestValues/cluster" in output
     assert run([f"{go('env', 'GOROOT').strip()}/bin/gofmt", "-l", "."], CLIENT, None, BUILD_SECONDS) == ""
