@@ -66,7 +66,8 @@ models: $(VENV)/dev # Run the model checker, the slow simulations, and a sample 
 	EXAMPLES=full $(PYTEST) 2 -m "(slow or hypothesis) and not simulation or sampled" --timeout 1500 $(MODEL_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done # Run the tests of the other folders, among them the end-to-end tests
 	EXAMPLES=full $(PYTEST) 4 -m "not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
-java: $(VENV)/dev # Run the tests of clients/java, and the conformance tests against it (needs Maven and Go)
+java: $(VENV)/dev # Lint and test clients/java, and run the conformance tests against it (needs Maven and Go)
+	cd clients/java && mvn --batch-mode --no-transfer-progress spotless:check checkstyle:check
 	cd clients/java && mvn --batch-mode --quiet test dependency:build-classpath -Dmdep.outputFile=target/class-path.txt -Dpython="$(abspath $(BIN))/python"
 	$(BIN)/python -m pytest --quiet tests/e2e/test_plain_callers.py -k java
 	ADAPTERS=java SERVERS=java $(PYTEST) 3 clients/conformance --timeout 600

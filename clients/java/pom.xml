@@ -18,6 +18,8 @@
     <opentelemetry.version>1.69.1</opentelemetry.version>
     <junit.version>6.1.3</junit.version>
     <maven.compiler.release>25</maven.compiler.release>
+    <!-- The files that `make java` checks. Add each new one; `mvn spotless:apply` formats them. -->
+    <linted.files>**/reads/*.java,**/store/*.java,**/Uncached*.java,**/ReadTime.java,**/JdbcTest.java,**/JpaTest.java,**/Servers.java,**/SuspendingTest.java</linted.files>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
   </properties>
@@ -50,5 +52,41 @@
         </plugin>
       </plugins>
     </pluginManagement>
+    <plugins>
+      <plugin>
+        <groupId>com.diffplug.spotless</groupId>
+        <artifactId>spotless-maven-plugin</artifactId>
+        <version>3.11.0</version>
+        <configuration>
+          <java>
+            <includes>${linted.files}</includes>
+            <googleJavaFormat>
+              <version>2.0.0</version>
+            </googleJavaFormat>
+          </java>
+        </configuration>
+      </plugin>
+      <plugin>
+        <artifactId>maven-checkstyle-plugin</artifactId>
+        <version>3.6.0</version>
+        <configuration>
+          <configLocation>google_checks.xml</configLocation>
+          <violationSeverity>warning</violationSeverity>
+          <includes>${linted.files}</includes>
+          <sourceDirectories>src/main/java</sourceDirectories>
+          <testSourceDirectories>src/test/java</testSourceDirectories>
+          <includeTestSourceDirectory>true</includeTestSourceDirectory>
+          <includeResources>false</includeResources>
+          <includeTestResources>false</includeTestResources>
+        </configuration>
+        <dependencies>
+          <dependency>
+            <groupId>com.puppycrawl.tools</groupId>
+            <artifactId>checkstyle</artifactId>
+            <version>14.4.0</version>
+          </dependency>
+        </dependencies>
+      </plugin>
+    </plugins>
   </build>
 </project>

@@ -100,7 +100,7 @@ public final class CacheClient implements AutoCloseable {
       return this;
     }
 
-    /** Reports the {@link #nearCacheStats} as {@code cacheservice.client.near_cache.hits}, {@code .copies} and {@code .size}. */
+    /** Reports the {@link #nearCacheStats} as {@code cacheservice.client.near_cache.hits}, {@code .copies} and {@code .size}, and the counter {@code cacheservice.client.uncached}. */
     public Builder metrics(OpenTelemetry telemetry) {
       this.telemetry = Objects.requireNonNull(telemetry);
       return this;
@@ -235,7 +235,8 @@ public final class CacheClient implements AutoCloseable {
   public <T> CompletableFuture<Claim<T>> claimAsync(String key, EntryOptions<T> options) { return claim(scope(), key, options, workers()); }
 
   private <T> CompletableFuture<Claim<T>> claim(Scope scope, String key, EntryOptions<T> options, Executor callbacks) {
-    return scope.has(key) ? stored.claim(scope.key(key), scope.options(key, options), scope, callbacks) : stored.claimUnshared(key, options.tags(), scope);
+    if (!scope.has(key)) return stored.claim(key, options.tags().unshared(Uncached.NO_TENANT), scope, callbacks);
+    return stored.claim(scope.key(key), scope.options(key, options), scope, callbacks);
   }
 
   private <T> Cached<T> copyForLoad(Scope scope, String key, EntryOptions<T> options) {
@@ -247,7 +248,7 @@ public final class CacheClient implements AutoCloseable {
   /** Returns null for a miss, a cached absence or an undecodable value. */
   public <T> T get(String key, ValueCodec<T> codec) {
     var scope = scope();
-    if (!scope.has(key)) return null;
+    if (!isReadable(scope, key)) return null;
     var own = scope.key(key);
     var copy = stored.near.get(own, codec, false);
     return copy != null ? copy.value() : await(thread -> inContext(scope, stored.get(own, codec, thread)));
@@ -280,7 +281,7 @@ public final class CacheClient implements AutoCloseable {
 
   private <T> CompletableFuture<Map<String, T>> getAll(Collection<String> keys, ValueCodec<T> codec, Executor callbacks) {
     var scope = scope();
-    var found = stored.getAll(keys.stream().filter(scope::has).map(scope::key).toList(), codec, callbacks);
+    var found = stored.getAll(keys.stream().filter(key -> isReadable(scope, key)).map(scope::key).toList(), codec, callbacks);
     return inContext(scope, tenants == null ? found : found.thenApply(values -> {
       var named = new LinkedHashMap<String, T>();
       values.forEach((key, value) -> named.put(Scope.callerKey(key), value));
@@ -290,7 +291,13 @@ public final class CacheClient implements AutoCloseable {
 
   private <R> CompletableFuture<R> read(String key, R miss, Function<String, CompletableFuture<R>> call) {
     var scope = scope();
-    return scope.has(key) ? inContext(scope, call.apply(scope.key(key))) : completedFuture(miss);
+    return isReadable(scope, key) ? inContext(scope, call.apply(scope.key(key))) : completedFuture(miss);
+  }
+
+  private boolean isReadable(Scope scope, String key) {
+    if (scope.has(key)) return true;
+    countUncached(key, Uncached.NO_TENANT);
+    return false;
   }
 
   // Writing
@@ -315,9 +322,12 @@ public final class CacheClient implements AutoCloseable {
   }
 
   /** Call it before the origin is read or changed, to store the value later unless the key has changed meanwhile. */
-  public CompletableFuture<Reservation> reserveAsync(String key) {
+  public CompletableFuture<Reservation> reserveAsync(String key) { return reserveAsync(key, null); }
+
+  /** For a value that may show rows from an earlier time. The reservation is lost if the key has changed since then. */
+  public CompletableFuture<Reservation> reserveAsync(String key, ReadTime since) {
     var scope = scope();
-    return inContext(scope, Reservation.take(stored, scope, scope.key(key)));
+    return inContext(scope, Reservation.take(stored, scope, scope.key(key), since));
   }
 
   /** Is not atomic: after an error, some of the values may have been stored. */
@@ -366,6 +376,12 @@ public final class CacheClient implements AutoCloseable {
 
   /** False while no node responds. Reads then fail at once, and loads run without waiting for the cache. */
   public boolean isAvailable() { return stored.isAvailable(); }
+
+  /** Lets an integration report a call that has left nothing in the cache. Pass the key as it is stored, if it has a tenant. */
+  public void countUncached(String key, Uncached reason) { stored.uncached.add(key, reason); }
+
+  /** Calls the observer once for each namespace and reason that has uncached calls, now or later. It must not block. */
+  public void observeUncached(Consumer<Uncached.Count> observer) { stored.uncached.observe(observer); }
 
   public NearCache.Stats nearCacheStats() { return stored.nodes.holder.stats(); }
 

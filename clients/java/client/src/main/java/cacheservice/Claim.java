@@ -17,6 +17,8 @@ import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Function;
 
 /**
  * A cached value, or the duty to load it while other callers wait. If {@link #mustLoad}, end the claim with
@@ -40,6 +42,7 @@ public final class Claim<T> implements AutoCloseable {
   /** Complete when the node knows of the lease's end, or will not be told. */
   final CompletableFuture<Void> released = new CompletableFuture<>();
   private final long start = System.nanoTime();
+  private final AtomicReference<ReadTime> earliestRead = new AtomicReference<>();
 
   Claim(Claiming<T> caller, Cached<T> found, GetOrLeaseResponse response, LocalLoads.Load localLoad) {
     this.caller = caller;
@@ -105,6 +108,14 @@ public final class Claim<T> implements AutoCloseable {
   }
 
   /**
+   * Says that the value may show rows from before this claim, as after a snapshot. It is then stored or shared only if
+   * its key has not changed since. That also holds for the values of the enclosing loaders.
+   */
+  public void readSince(ReadTime time) {
+    for (Claim<?> claim = this; claim != null; claim = CURRENT.get(claim.caller.context)) claim.earliestRead.accumulateAndGet(time, ReadTime::earlier);
+  }
+
+  /**
    * Stores the loaded value, or null for a row that does not exist, unless the key has changed meanwhile. If the
    * {@link #context} has ended, the loader may have been cut short, and the claim is abandoned instead.
    */
@@ -112,35 +123,67 @@ public final class Claim<T> implements AutoCloseable {
 
   CompletableFuture<Void> fill(T value, Executor callbacks) {
     if (caller.context.getDeadline() != null && hasEnded(caller.context)) client.lateLoads.note(caller.key);
-    if (isCutShort()) return abandon();
+    if (isCutShort()) {
+      if (isOpen.get() && localLoad == null) count(value, Uncached.LOST_LEASE);
+      return abandon();
+    }
     SetRequest.Builder entry;
     try {
-      if (!isOpen.get() || caller.options.unless.test(value)) return skip("the application has refused the value");
+      if (!isOpen.get() || caller.options.isUnshared || caller.options.unless.test(value)) return skip(value, Uncached.DECLINED);
       entry = caller.options.request(caller.key, value, client.compressAbove);
     } catch (RuntimeException | Error error) {
       Log.warn("unencodable", Log.quoted(caller.key) + " is not cached: " + error);
-      return skip("the value cannot be encoded");
+      return skip(value, Uncached.UNSTORABLE);
     }
-    if (!end(new Outcome(entry.build(), null, true))) return completedFuture(null);
-    return awaited(tell(CacheServiceGrpc.getSetMethod(), entry.setLeaseToken(token).build(), error -> {
-      Log.warn("refused", Log.quoted(caller.key) + " is not cached: " + error.getMessage());
-      return release(ReleaseLeaseRequest.newBuilder().setNotCacheable("the value was refused: " + error.reason()));
-    }, 0, callbacks)).thenApply(response -> null);
+    var sent = agedToken();
+    if (isOpen.get() && caller.isCrowdedOut) count(value, Uncached.LOST_LEASE);
+    // Without a node, nobody can tell whether older reads are still true.
+    if (!end(new Outcome(sent.equals(token) ? entry.build() : null, null, true))) return completedFuture(null);
+    return store(entry.setLeaseToken(sent).build(), value, callbacks).thenApply(response -> null);
   }
 
   /** Reports a value that may only be stored later. The lease ends, and one of the waiting callers loads next. */
-  public CompletableFuture<Reservation> reserve() {
-    if (localLoad != null || isCutShort()) return skip("the value cannot be stored yet").thenApply(unused -> Reservation.LOST);
+  public CompletableFuture<Reservation> reserve(Object value) {
+    if (localLoad != null || caller.options.isUnshared || isCutShort()) return skip(value, Uncached.TRANSACTION).thenApply(unused -> Reservation.LOST);
     if (!end(Outcome.NONE)) return completedFuture(Reservation.LOST);
-    var request = Reservation.placeholder(caller.key).setLeaseToken(token).build();
-    return awaited(tell(CacheServiceGrpc.getSetMethod(), request, error -> release(ReleaseLeaseRequest.newBuilder()), 0, client.nodes.executor))
-        .thenApply(response -> Reservation.of(client, caller.scope, caller.key, response));
+    var request = Reservation.placeholder(caller.key).setLeaseToken(agedToken()).build();
+    return store(request, value, client.nodes.executor).thenApply(response -> Reservation.of(client, caller.scope, caller.key, response));
   }
 
-  /** Reports a value that is not to be cached, so that the waiting callers load side by side. */
-  public CompletableFuture<Void> skip(String reason) {
+  /** Reports a value that is not to be cached, so that the waiting callers load side by side. Unless it is null, the call is counted. */
+  public CompletableFuture<Void> skip(Object value, Uncached reason) {
+    if (isOpen.get()) count(value, reason);
     if (!end(new Outcome(null, null, true))) return completedFuture(null);
-    return awaited(release(ReleaseLeaseRequest.newBuilder().setNotCacheable(reason))).thenApply(response -> null);
+    return awaited(release(unstored(reason))).thenApply(response -> null);
+  }
+
+  private ByteString agedToken() {
+    var time = earliestRead.get();
+    return time == null ? token : time.appendAge(token, start);
+  }
+
+  private CompletableFuture<SetResponse> store(SetRequest request, Object value, Executor callbacks) {
+    boolean hasAge = !request.getLeaseToken().equals(token);
+    return awaited(tell(CacheServiceGrpc.getSetMethod(), request, response -> {
+      if (response.getOutcome() != SetOutcome.SET_OUTCOME_STORED) count(value, hasAge ? Uncached.OLD_READS : Uncached.LOST_LEASE);
+      else if (!request.getValue().equals(Reservation.PLACEHOLDER)) client.uncached.stored(caller.key);
+      // A node that knows no ages has kept the lease.
+      boolean isKept = hasAge && response.getReason() == NotStoredReason.NOT_STORED_REASON_LEASE_UNKNOWN;
+      return isKept ? release(unstored(Uncached.OLD_READS)) : completedFuture(released.complete(null));
+    }, error -> {
+      Log.warn("refused", Log.quoted(caller.key) + " is not cached: " + error.getMessage());
+      count(value, Uncached.UNSTORABLE);
+      return release(ReleaseLeaseRequest.newBuilder().setNotCacheable("the value was refused: " + error.reason()));
+    }, 0, callbacks));
+  }
+
+  private static ReleaseLeaseRequest.Builder unstored(Uncached reason) {
+    return ReleaseLeaseRequest.newBuilder().setNotCacheable("the client has not stored the value: " + reason.label());
+  }
+
+  private void count(Object value, Uncached reason) {
+    var why = caller.options.isUnshared ? caller.options.whyUnshared : reason;
+    if (value != null && why != null && client.isAvailable()) client.uncached.add(caller.ownKey, why);
   }
 
   /** Reports the loader's error. The result is the entry to return in its place, if there is one. */
@@ -187,7 +230,7 @@ public final class Claim<T> implements AutoCloseable {
   }
 
   private CompletableFuture<ReleaseLeaseResponse> release(ReleaseLeaseRequest.Builder request) {
-    return tell(CacheServiceGrpc.getReleaseLeaseMethod(), request.setKey(caller.key).setLeaseToken(token).build(), error -> {
+    return tell(CacheServiceGrpc.getReleaseLeaseMethod(), request.setKey(caller.key).setLeaseToken(token).build(), response -> completedFuture(released.complete(null)), error -> {
       Log.warn("release", "the lease of " + Log.quoted(caller.key) + " was not released: " + error.getMessage());
       if (request.getTagsCount() > 0) return release(request.clearTags()); // They may be what is refused.
       return completedFuture(released.complete(null));
@@ -199,14 +242,15 @@ public final class Claim<T> implements AutoCloseable {
   }
 
   /** The result is null unless the node has responded. If none was reached, the call is repeated in the background. */
-  private <Q, R> CompletableFuture<R> tell(MethodDescriptor<Q, R> method, Q request, Refusal refusal, int repeats, Executor callbacks) {
+  private <Q, R> CompletableFuture<R> tell(
+      MethodDescriptor<Q, R> method, Q request, Function<R, CompletableFuture<?>> onResponse, Refusal refusal, int repeats, Executor callbacks) {
     return client.nodes.call(method, Kind.PLAIN, client.nodes.timeout, request, callbacks).handle((response, error) -> {
       if (Nodes.isTransient(error) && repeats < 3) {
-        client.nodes.unlessDone(released, (SECOND / 8) << 2 * repeats, () -> tell(method, request, refusal, repeats + 1, callbacks));
+        client.nodes.unlessDone(released, (SECOND / 8) << 2 * repeats, () -> tell(method, request, onResponse, refusal, repeats + 1, callbacks));
         return completedFuture(response);
       }
-      var handled = error == null || Nodes.isTransient(error) ? completedFuture(null) : refusal.handle((CacheServiceException) error);
-      if (error == null || Nodes.isTransient(error)) released.complete(null);
+      CompletableFuture<?> handled = error == null ? onResponse.apply(response)
+          : Nodes.isTransient(error) ? completedFuture(released.complete(null)) : refusal.handle((CacheServiceException) error);
       return handled.thenApply(unused -> response);
     }).thenCompose(next -> next);
   }

@@ -12,6 +12,7 @@ import cacheservice.v1.*;
 import io.grpc.Context;
 import java.util.List;
 import java.util.Map;
+import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Executor;
 import java.util.function.BiConsumer;
@@ -22,7 +23,9 @@ final class Claiming<T> {
   private static final long PATIENCE = 10 * SECOND;
 
   final StoredClient client;
+  /** That of the lease, which is one of its own for an unshared load. */
   final String key;
+  final String ownKey;
   final EntryOptions<T> options;
   final Scope scope;
   final Context context = Context.current();
@@ -31,11 +34,14 @@ final class Claiming<T> {
   private final Nodes nodes;
   private final Executor callbacks;
   private final long deadline;
+  /** Whether the key keeps getting values that this caller cannot decode, so that it loads without a lease. */
+  volatile boolean isCrowdedOut;
 
   Claiming(StoredClient client, String key, EntryOptions<T> options, Scope scope, Executor callbacks) {
     this.callbacks = callbacks;
     this.client = client;
-    this.key = key;
+    this.key = options.isUnshared ? key + "#" + UUID.randomUUID() : key;
+    ownKey = key;
     this.options = options;
     this.scope = scope;
     nodes = client.nodes;
@@ -84,6 +90,7 @@ final class Claiming<T> {
   private void ask(int undecodable) {
     if (result.isDone()) return;
     if (nodes.isDown() || undecodable == 3) {
+      isCrowdedOut = !nodes.isDown();
       loadLocally(0, 0);
       return;
     }

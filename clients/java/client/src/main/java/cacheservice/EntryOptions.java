@@ -21,6 +21,8 @@ public final class EntryOptions<T> implements Cloneable {
   List<String> tags = List.of();
   Predicate<? super T> unless = value -> false;
   LongFunction<? extends T> ifReserved;
+  boolean isUnshared;
+  Uncached whyUnshared;
 
   private EntryOptions(ValueCodec<T> codec) { this.codec = Objects.requireNonNull(codec); }
 
@@ -70,6 +72,18 @@ public final class EntryOptions<T> implements Cloneable {
    * returns what the function makes of its version. Otherwise callers that only ever reserve would replace each other's.
    */
   public EntryOptions<T> ifReserved(LongFunction<? extends T> value) { return with(copy -> copy.ifReserved = value); }
+
+  /**
+   * Has a load neither read nor write its key, although it needs a permit like any other.
+   *
+   * @param reason how the call is counted, or null if it is not, as in an outage
+   */
+  public EntryOptions<T> unshared(Uncached reason) {
+    return with(copy -> {
+      copy.isUnshared = true;
+      copy.whyUnshared = reason;
+    });
+  }
 
   SetRequest.Builder request(String key, T value, int compressAbove) {
     var request = SetRequest.newBuilder().setKey(Nodes.checked(key)).addAllTags(tags);

@@ -91,8 +91,11 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
   /** The other services answer for the node that is called. */
   static boolean isRouted(MethodDescriptor<?, ?> method) {
     var service = method.getServiceName();
-    return CacheServiceGrpc.SERVICE_NAME.equals(service) || CollectionServiceGrpc.SERVICE_NAME.equals(service) || mayWait(method);
+    return CacheServiceGrpc.SERVICE_NAME.equals(service) || CollectionServiceGrpc.SERVICE_NAME.equals(service) || mayWait(method) || isReport(method);
   }
+
+  /** The client calls this one only for {@link UncachedReports}. */
+  private static boolean isReport(MethodDescriptor<?, ?> method) { return method == DriverServiceGrpc.getReleaseLeaseMethod(); }
 
   /** Whether the call may wait for another caller's load. */
   static boolean mayWait(MethodDescriptor<?, ?> method) {
@@ -101,7 +104,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
 
   /** Takes a method that {@link #isRouted}. */
   static boolean isWrite(MethodDescriptor<?, ?> method) {
-    return !READS.contains(method.getBareMethodName()) && !LONG_READS.contains(method.getBareMethodName());
+    return !READS.contains(method.getBareMethodName()) && !LONG_READS.contains(method.getBareMethodName()) && !isReport(method);
   }
 
   /** The channels to two members that are usable, chosen at random. */

@@ -2,6 +2,8 @@ package cacheservice;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
+import cacheservice.driver.v1.DriverServiceGrpc;
+import cacheservice.driver.v1.LeaseOptions;
 import cacheservice.v1.*;
 import com.google.protobuf.ByteString;
 import java.util.concurrent.CompletableFuture;
@@ -25,6 +27,7 @@ public final class Reservation {
   private final String key;
   private final long version;
   private final boolean isVacant;
+  private volatile Uncached whyNotStored;
 
   Reservation(StoredClient client, Scope scope, String key, long version, boolean isVacant) {
     this.client = client;
@@ -34,12 +37,30 @@ public final class Reservation {
     this.isVacant = isVacant;
   }
 
-  static CompletableFuture<Reservation> take(StoredClient client, Scope scope, String key) {
+  /** @param since null if the value will be read from now on */
+  static CompletableFuture<Reservation> take(StoredClient client, Scope scope, String key, ReadTime since) {
     return client.read(key).thenCompose(entry -> switch (entry.getOutcome()) {
-      case GET_OUTCOME_HIT, GET_OUTCOME_STALE ->
-          completedFuture(new Reservation(client, scope, key, entry.getVersion(), entry.getValue().equals(PLACEHOLDER)));
-      default -> client.set(placeholder(key).setIfAbsent(true), client.nodes.executor).thenApply(response -> of(client, scope, key, response));
+      case GET_OUTCOME_HIT, GET_OUTCOME_STALE -> completedFuture(since != null && !isOlder(entry, since)
+          ? LOST : new Reservation(client, scope, key, entry.getVersion(), entry.getValue().equals(PLACEHOLDER)));
+      default -> since != null ? placeIfUnchanged(client, scope, key, since)
+          : client.set(placeholder(key).setIfAbsent(true), client.nodes.executor).thenApply(response -> of(client, scope, key, response));
     }).exceptionally(error -> lost(key, error));
+  }
+
+  private static boolean isOlder(GetResponse entry, ReadTime time) {
+    return entry.getAgeSeconds() * Nodes.SECOND - Nodes.MS > System.nanoTime() - time.nanos();
+  }
+
+  /** Only a write with a lease can have an age. This lease makes nobody wait, and so needs no release. */
+  private static CompletableFuture<Reservation> placeIfUnchanged(StoredClient client, Scope scope, String key, ReadTime since) {
+    var watch = LeaseOptions.newBuilder().setWatches(true).setUnbraked(true).setJoinsQuery(true);
+    var read = cacheservice.driver.v1.GetRequest.newBuilder().setKey(key).setLease(watch).setTicket(1).build(); // No second miss is counted.
+    return client.nodes.call(DriverServiceGrpc.getGetMethod(), Nodes.Kind.PLAIN, client.nodes.timeout, read).thenCompose(granted -> {
+      if (granted.getLeaseToken().isEmpty()) return completedFuture(LOST);
+      var request = placeholder(key).setLeaseToken(since.appendAge(granted.getLeaseToken(), System.nanoTime())).build();
+      return client.nodes.call(CacheServiceGrpc.getSetMethod(), Nodes.Kind.PLAIN, client.nodes.timeout, request)
+          .thenApply(response -> of(client, scope, key, response));
+    });
   }
 
   static SetRequest.Builder placeholder(String key) { return SetRequest.newBuilder().setKey(key).setValue(PLACEHOLDER).setTtlSeconds(TTL_SECONDS); }
@@ -61,8 +82,11 @@ public final class Reservation {
   public <T> CompletableFuture<Boolean> store(T value, EntryOptions<T> options) {
     if (this == LOST) return completedFuture(false);
     return completedFuture(value).thenCompose(same -> replace(scope.options(key, options).request(key, value, client.compressAbove)))
-        .exceptionally(error -> lost(key, error)).thenApply(result -> result != LOST);
+        .exceptionally(this::failed).thenApply(result -> result != LOST);
   }
+
+  /** After a {@link #store} that has failed. Null if no node has responded, or the reservation was lost before. */
+  public Uncached whyNotStored() { return whyNotStored; }
 
   /** Removes the placeholder, if there is one and it has not been replaced. */
   public CompletableFuture<Void> cancel() {
@@ -74,7 +98,17 @@ public final class Reservation {
   private CompletableFuture<Reservation> replace(SetRequest.Builder entry) {
     if (!client.isAvailable()) return completedFuture(LOST);
     return client.set(entry.setIfVersion(version), client.nodes.executor)
-        .handle((response, error) -> error == null ? of(client, scope, key, response) : lost(key, error));
+        .handle((response, error) -> {
+          if (error != null) return failed(error);
+          whyNotStored = Uncached.LOST_LEASE;
+          return of(client, scope, key, response);
+        });
+  }
+
+  private Reservation failed(Throwable thrown) {
+    var error = Nodes.unwrapped(thrown);
+    whyNotStored = Nodes.isTransient(error) || error instanceof CacheServiceException.OutcomeUnknown ? null : Uncached.UNSTORABLE;
+    return lost(key, error);
   }
 
   private static Reservation lost(String key, Throwable thrown) {

@@ -20,12 +20,13 @@ final class StoredClient {
   final NearReads near;
   final LocalLoads localLoads;
   final LateLoads lateLoads = new LateLoads();
+  final UncachedCalls uncached;
   final Set<Claim<?>> leases = ConcurrentHashMap.newKeySet();
   final long maxWait;
   final int compressAbove;
   final ErrorKinds errorKinds;
   final Channel channel;
-  private final Runnable endMetrics;
+  private final List<Runnable> endsOfMetrics;
 
   StoredClient(CacheClient.Builder builder) {
     var headers = new Metadata();
@@ -33,7 +34,9 @@ final class StoredClient {
     nodes = new Nodes(builder.addresses, builder.credentials, builder.serverName, headers, builder.timeout.toNanos(), builder.nearCache);
     near = new NearReads(nodes);
     channel = ClientInterceptors.intercept(nodes.router, nodes.ownWrites);
-    endMetrics = builder.telemetry == null ? () -> {} : NearCacheMetrics.observe(builder.telemetry, builder.addresses.get(0), nodes.holder);
+    uncached = new UncachedCalls(new UncachedReports(this::report, nodes.executor)::add);
+    endsOfMetrics = builder.telemetry == null ? List.of() : List.of(
+        NearCacheMetrics.observe(builder.telemetry, builder.addresses.get(0), nodes.holder), UncachedMetrics.observe(builder.telemetry, uncached));
     localLoads = new LocalLoads(builder.maxLoadsInOutage);
     maxWait = builder.maxWait.toNanos();
     compressAbove = builder.compressAbove;
@@ -43,16 +46,17 @@ final class StoredClient {
   // Loading
 
   <T> CompletableFuture<Claim<T>> claim(String key, EntryOptions<T> options, Scope scope, Executor callbacks) {
-    return KeyTemplates.isContested(key) ? claimUnshared(key, options, scope) : new Claiming<>(this, key, options, scope, callbacks).start();
-  }
-
-  /** Nobody shares this load, but it needs a permit of the same origin. */
-  <T> CompletableFuture<Claim<T>> claimUnshared(String key, EntryOptions<T> options, Scope scope) {
-    return new Claiming<>(this, key + "#" + UUID.randomUUID(), options.unless(value -> true), scope, nodes.executor).start();
+    if (!options.isUnshared && KeyTemplates.isContested(key)) options = options.unshared(Uncached.OTHER_TEMPLATE);
+    return new Claiming<>(this, key, options, scope, callbacks).start();
   }
 
   <T> Cached<T> copyForLoad(String key, EntryOptions<T> options) {
-    return KeyTemplates.isContested(key) ? null : near.get(key, options.codec, true);
+    return options.isUnshared || KeyTemplates.isContested(key) ? null : near.get(key, options.codec, true);
+  }
+
+  private CompletableFuture<?> report(cacheservice.driver.v1.ReleaseLeaseRequest request) {
+    if (nodes.isDown()) return completedFuture(null);
+    return nodes.call(cacheservice.driver.v1.DriverServiceGrpc.getReleaseLeaseMethod(), Kind.PLAIN, nodes.timeout, request);
   }
 
   // Reading
@@ -126,12 +130,18 @@ final class StoredClient {
     var key = request.getKey();
     localLoads.running.remove(key);
     return nodes.call(getSetMethod(), Kind.WRITE, nodes.timeout, attempt -> request.setAttempt(attempt).build(), response -> List.of(), callbacks)
-        .exceptionallyCompose(error -> {
+        .whenComplete((response, error) -> {
+          if (error == null && response.getOutcome() == SetOutcome.SET_OUTCOME_STORED && !request.getValue().equals(Reservation.PLACEHOLDER)) uncached.stored(key);
+        })
+        .exceptionallyCompose(thrown -> {
+          var error = (CacheServiceException) Nodes.unwrapped(thrown);
           var retained = nodes.router.topology().getRetainedKeys();
-          boolean removes = error instanceof ResourceExhausted refusal && !refusal.isFromNode() && !request.getIfAbsent()
-              && retained.getByDefault() == retained.getExceptionsList().contains(namespaceOf(key));
+          boolean replaces = !request.getIfAbsent() && retained.getByDefault() == retained.getExceptionsList().contains(namespaceOf(key));
+          boolean removes = replaces && error instanceof ResourceExhausted && !error.isFromNode();
+          boolean isTooLarge = "value".equals(error.metadata().get("field")) && error.metadata().containsKey("bound");
+          if (!request.hasIfVersion() && (removes || replaces && isTooLarge)) uncached.add(key, Uncached.SET_BECAME_DELETION);
           var removed = removes ? delete(DeleteRequest.newBuilder().setKey(key), nodes.timeout, callbacks) : completedFuture(null);
-          return removed.handle((response, ignored) -> { throw (CacheServiceException) error; });
+          return removed.handle((response, ignored) -> { throw error; });
         });
   }
 
@@ -146,7 +156,10 @@ final class StoredClient {
         }
         return request.build();
       }, response -> response.getResultsList().stream().filter(SetResult::hasError).map(SetResult::getError).toList(), callbacks)
-          .thenApply(response -> 0L);
+          .thenApply(response -> {
+            batch.forEach(row -> uncached.stored(row.getKey()));
+            return 0L;
+          });
     }).apart(requests, request -> waitingNamespace(request.getKey())).thenApply(unused -> null);
   }
 
@@ -205,7 +218,7 @@ final class StoredClient {
   boolean isAvailable() { return !nodes.isDown(); }
 
   void close() {
-    endMetrics.run();
+    endsOfMetrics.forEach(Runnable::run);
     var copiesReleased = nodes.holder.close();
     nodes.unlessDone(copiesReleased, Math.min(nodes.timeout, SECOND / 2), () -> copiesReleased.complete(null));
     leases.forEach(Claim::abandon);

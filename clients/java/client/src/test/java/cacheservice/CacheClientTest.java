@@ -59,7 +59,7 @@ class CacheClientTest {
   @Test void aReservationStoresOnlyIfItsKeyIsUnchanged() {
     List<Runnable> changes = List.of(
         () -> client.delete(key), () -> client.invalidatePrefix(key), () -> client.set(key, "other", TEXT), this::assertLeaseHasEnded);
-    List<Supplier<Reservation>> ways = List.of(() -> client.reserveAsync(key).join(), () -> client.claim(key, TEXT).reserve().join());
+    List<Supplier<Reservation>> ways = List.of(() -> client.reserveAsync(key).join(), () -> client.claim(key, TEXT).reserve("late").join());
     for (var way : ways) {
       for (var change : changes) {
         client.delete(key);

@@ -5,6 +5,7 @@ import static java.util.concurrent.CompletableFuture.completedFuture;
 import cacheservice.CacheServiceException;
 import cacheservice.CacheServiceException.*;
 import cacheservice.Claim;
+import cacheservice.Uncached;
 import com.google.protobuf.Any;
 import com.google.protobuf.Duration;
 import com.google.protobuf.Message;
@@ -12,7 +13,6 @@ import com.google.rpc.RetryInfo;
 import io.grpc.*;
 import io.grpc.protobuf.StatusProto;
 import java.util.List;
-import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.logging.Logger;
@@ -24,26 +24,31 @@ final class CachedCall<Q, R> extends HeldCall<Q, R> {
 
   /** Null if the call bypasses the cache. */
   private volatile Claim<R> claim;
-  private boolean isPending;
+  private volatile MethodPolicy.Key key;
 
   CachedCall(ResponseCacheInterceptor owner, MethodPolicy policy, ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
     super(owner, policy, call, headers, next);
   }
 
   @Override void serve(Message fields) {
-    var key = policy.keyOf(fields, headers);
-    if (key != null) {
-      try {
-        var scope = owner.scopeOf(headers);
-        if (scope.has(key)) claim = claim(scope.key(key), scope.tags(key, policy.tagsOf(fields)));
-      } catch (LoadFailed | DeadlineExceeded | Cancelled | Overloaded error) {
-        refuse(error);
-        return;
-      } catch (CacheServiceException error) {
-        long minute = System.nanoTime() / 60_000_000_000L;
-        if (WARNED_IN_MINUTE.getAndSet(minute) != minute) Logger.getLogger("cacheservice").warning("calls bypass the cache: " + error);
+    key = policy.keyOf(fields, headers);
+    var cause = Uncached.NO_TENANT;
+    try {
+      var scope = owner.scopeOf(headers);
+      var named = key.text();
+      if (scope.has(named)) {
+        key = new MethodPolicy.Key(scope.key(named), key.bypass());
+        cause = Uncached.UNSTORABLE;
+        if (key.bypass() == null) claim = claim(key.text(), scope.tags(named, policy.tagsOf(fields)));
       }
+    } catch (LoadFailed | DeadlineExceeded | Cancelled | Overloaded error) {
+      refuse(error);
+      return;
+    } catch (CacheServiceException error) {
+      long minute = System.nanoTime() / 60_000_000_000L;
+      if (WARNED_IN_MINUTE.getAndSet(minute) != minute) Logger.getLogger("cacheservice").warning("calls bypass the cache: " + error);
     }
+    if (claim == null && key.bypass() == null) key = new MethodPolicy.Key(key.text(), cause);
     if (claim == null) runHandler();
     else if (claim.mustLoad()) claim.context().run(this::runHandler);
     else send(cached(claim.value()), "hit", claim.hasWaited() ? "fwd=miss; collapsed" : "hit");
@@ -52,17 +57,19 @@ final class CachedCall<Q, R> extends HeldCall<Q, R> {
   /** While an invalidation is pending, nobody shares the load, but it needs a permit of the same origin. */
   private Claim<R> claim(String key, List<String> tags) {
     var codec = new Shape.Codec<>(call.getMethodDescriptor(), policy.mark);
-    isPending = owner.invalidations.covers(key, tags);
-    return owner.client.claim(isPending ? key + "#" + UUID.randomUUID() : key, policy.options(codec).tags(tags));
+    var options = policy.options(codec).tags(tags);
+    return owner.client.claim(key, owner.invalidations.covers(key, tags) ? options.unshared(null) : options);
   }
 
   @Override CompletableFuture<Boolean> handlerEnded(Reply<R> reply) {
-    if (claim == null) return completedFuture(send(reply, "bypass", "fwd=bypass"));
     var status = reply.status();
+    if (claim == null) {
+      if (status.isOk()) owner.client.countUncached(key.text(), key.bypass());
+      return completedFuture(send(reply, "bypass", "fwd=bypass"));
+    }
     var forwarded = claim.refreshes() ? "fwd=stale" : "fwd=miss";
     if (status.isOk() || status.getCode() == Status.Code.NOT_FOUND && policy.cache.getNotFoundTtlSeconds() > 0 && reply.thrown() == null) {
-      var ended = isPending ? claim.skip("the key's invalidation is pending") : claim.fill(reply.response());
-      return ended.thenApply(unused -> send(reply, "miss", forwarded));
+      return claim.fill(reply.response()).thenApply(unused -> send(reply, "miss", forwarded));
     }
     // The nodes show the error to other callers, so a status goes without its message.
     boolean isException = status.getCode() == Status.Code.UNKNOWN && status.getCause() != null;

@@ -5,6 +5,7 @@ import static cacheservice.grpc.FieldTemplate.require;
 
 import cacheservice.EntryOptions;
 import cacheservice.KeyTemplate;
+import cacheservice.Uncached;
 import cacheservice.ValueCodec;
 import cacheservice.v1.CachePolicy;
 import cacheservice.v1.InvalidationPolicy;
@@ -104,12 +105,24 @@ final class MethodPolicy {
 
   List<String> keysRemovedBy(Message request) { return removedKeys.stream().map(each -> each.template.key(each.inKey(request, ""))).toList(); }
 
-  /** Returns null if the call must bypass the cache. */
-  String keyOf(Message request, Metadata headers) {
-    for (var condition : bypass) if (condition.holds(request)) return null;
-    if (!key.hasDigest) {
-      return hasUnknownFields(request, "") ? null : key.template.ownKey(key.inKey(request, ""));
+  /** @param bypass why the call must run without the cache, or null. The key then only serves to report that. */
+  record Key(String text, Uncached bypass) {}
+
+  Key keyOf(Message request, Metadata headers) {
+    for (var condition : bypass) if (condition.holds(request)) return bypassed(request, Uncached.DECLINED);
+    if (key.hasDigest) {
+      var digest = digestOf(request, headers);
+      return digest == null ? bypassed(request, Uncached.CLOSURE) : new Key(key.template.key(key.inKey(request, digest)), null);
     }
+    if (hasUnknownFields(request, "")) return bypassed(request, Uncached.CLOSURE);
+    var own = key.template.ownKey(key.inKey(request, ""));
+    return own == null ? bypassed(request, Uncached.OTHER_TEMPLATE) : new Key(own, null);
+  }
+
+  private Key bypassed(Message request, Uncached reason) { return new Key(key.template.wholeKey(key.inKey(request, "")), reason); }
+
+  /** Returns null if no digest covers all that the response depends on. */
+  private String digestOf(Message request, Metadata headers) {
     var parts = ByteString.EMPTY;
     for (var name : vary) {
       var values = valuesOf(headers, name);
@@ -117,8 +130,7 @@ final class MethodPolicy {
       var joined = ByteString.copyFrom(values.stream().map(Digest::delimited).toList());
       parts = parts.concat(Digest.delimited(ByteString.copyFromUtf8(name))).concat(Digest.delimited(joined));
     }
-    var digest = Digest.of(method.getFullName(), request, ignored, parts);
-    return digest == null ? null : key.template.key(key.inKey(request, digest));
+    return Digest.of(method.getFullName(), request, ignored, parts);
   }
 
   private static List<ByteString> valuesOf(Metadata headers, String name) {

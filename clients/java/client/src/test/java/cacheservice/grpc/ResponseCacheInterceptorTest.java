@@ -66,7 +66,7 @@ class ResponseCacheInterceptorTest {
           for (var header : new Gson().fromJson(call.get("headers"), String[][].class)) {
             headers.put(Metadata.Key.of(header[0], Metadata.ASCII_STRING_MARSHALLER), header[1]);
           }
-          var keys = policy.cache == null ? policy.keysRemovedBy(request) : Optional.ofNullable(policy.keyOf(request, headers)).stream().toList();
+          var keys = policy.cache == null ? policy.keysRemovedBy(request) : Optional.of(policy.keyOf(request, headers)).filter(key -> key.bypass() == null).map(MethodPolicy.Key::text).stream().toList();
           if (!keys.equals(texts(call, "keys")) || !policy.tagsOf(request).equals(texts(call, "tags"))) {
             wrong.add(story.get("policies") + ": " + keys + policy.tagsOf(request) + " for " + call + "\n");
           }

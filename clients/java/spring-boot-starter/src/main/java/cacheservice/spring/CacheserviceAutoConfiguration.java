@@ -7,6 +7,9 @@ import cacheservice.CacheServiceException.LoadFailed;
 import cacheservice.CacheServiceException.Overloaded;
 import cacheservice.ErrorClassifier;
 import cacheservice.Tenants;
+import cacheservice.Uncached;
+import cacheservice.spring.CacheserviceProperties.JdbcSettings;
+import cacheservice.spring.reads.Observation;
 import io.micrometer.core.instrument.FunctionCounter;
 import io.micrometer.core.instrument.Gauge;
 import io.micrometer.core.instrument.MeterRegistry;
@@ -33,6 +36,7 @@ import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.*;
 import org.springframework.core.annotation.Order;
+import org.springframework.core.env.Environment;
 import org.springframework.core.type.AnnotatedTypeMetadata;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpStatus;
@@ -121,6 +125,13 @@ public final class CacheserviceAutoConfiguration {
             });
   }
 
+  /** For the same reason, these hooks are no beans: another post-processor may need a DataSource. */
+  @Bean
+  static BeanFactoryPostProcessor cacheserviceObservationInstaller(Environment environment) {
+    JdbcSettings jdbc = Binder.get(environment).bindOrCreate("cacheservice.jdbc", JdbcSettings.class);
+    return beans -> Observation.install(beans, jdbc.observe(), jdbc.readOnlyFunctions());
+  }
+
   /** It serves both MVC and WebFlux, and comes before an application's handler for all exceptions. */
   @ControllerAdvice
   @ConditionalOnWebApplication
@@ -159,6 +170,10 @@ public final class CacheserviceAutoConfiguration {
           .baseUnit("bytes")
           .tags(tags)
           .register(registry);
+      manager.client.observeUncached(count ->
+          FunctionCounter.builder("cacheservice.client.uncached", count, Uncached.Count::calls)
+              .tags("cacheservice.namespace", count.namespace(), "cacheservice.reason", count.reason().label())
+              .register(registry));
       manager.forEachCache(cache -> new CacheMeters(cache, tags.and("name", cache.getName())).bindTo(registry));
     }
   }

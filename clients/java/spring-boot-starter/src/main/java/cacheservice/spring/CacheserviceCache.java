@@ -9,8 +9,11 @@ import cacheservice.EntryOptions;
 import cacheservice.Reservation;
 import cacheservice.Scope;
 import cacheservice.Tenants;
+import cacheservice.Uncached;
 import cacheservice.ValueCodec;
-import cacheservice.spring.Transaction.Writes;
+import cacheservice.spring.Transaction.Held;
+import cacheservice.spring.reads.Reads;
+import cacheservice.spring.reads.Sharing;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -22,6 +25,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.LongAdder;
 import java.util.function.BooleanSupplier;
+import java.util.function.Predicate;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 import org.apache.commons.logging.Log;
@@ -109,6 +113,11 @@ final class CacheserviceCache implements Cache {
     return scope.has(named) ? scope.key(named) : null;
   }
 
+  /** Returns the key under which a call is reported: the stored one, or without a tenant the caller's. */
+  String spellForReport(Scope scope, Object key) {
+    return spellForRead(scope, key) instanceof String stored ? stored : keys.spell(key);
+  }
+
   /** Throws if the scope can change no entry of this cache. */
   void requireTenant(Scope scope) {
     if (sharedParts.isEmpty()) scope.pattern(prefix());
@@ -155,11 +164,13 @@ final class CacheserviceCache implements Cache {
   @Override
   @SuppressWarnings("unchecked")
   public <T> T get(Object key, Callable<T> loader) {
-    String spelled = spellForRead(scope(), key);
+    Scope scope = scope();
+    String spelled = spellForRead(scope, key);
     BooleanSupplier isKept = DecoratedCall.loads(this, spelled);
     try {
       if (isKept == null) return loader.call();
-      return (T) Load.of(this, spelled, ResolvableType.NONE, value -> isKept.getAsBoolean(), transaction()).get(loader);
+      var call = new Load.Call(scope, key, spelled, ResolvableType.NONE, value -> isKept.getAsBoolean(), DecoratedCall.arguments());
+      return (T) Load.of(this, call, transaction()).get(loader);
     } catch (Exception error) {
       // After any other exception, a CacheErrorHandler could have Spring run a load that was refused.
       throw new ValueRetrievalException(key, loader, error);
@@ -170,20 +181,39 @@ final class CacheserviceCache implements Cache {
   @SuppressWarnings("unchecked")
   public <T> CompletableFuture<T> retrieve(Object key, Supplier<CompletableFuture<T>> loader) {
     Scope scope = scope();
-    var load = Load.of(this, spellForRead(scope, key), ResolvableType.NONE, value -> true, transaction());
+    var load = Load.of(this, new Load.Call(scope, key, spellForRead(scope, key), ResolvableType.NONE, value -> true, null), transaction());
     return (CompletableFuture<T>) load.getAsync(new Caller(List.of(), scope), () -> (CompletableFuture<Object>) loader.get());
   }
 
+  /** Whether a value of these reads can be stored, at once or at the commit. */
+  static boolean mayStore(Reads reads, Transaction transaction) {
+    return reads.sharing() == Sharing.AT_ONCE || reads.sharing() == Sharing.AT_COMMIT && transaction != null;
+  }
+
   /** Stores a value that was loaded without a lease. */
-  void fill(String key, Object value, Reservation reservation, Transaction transaction) {
-    if (reservation == Reservation.LOST || isChanged(key, transaction)) return;
-    Writes writes = transaction == null ? Writes.NONE : transaction.writes();
+  void fill(String key, Object value, Reservation reservation, Transaction transaction, Reads reads) {
+    byte[] loaded;
     try {
-      if (writes != Writes.NONE) hold(key, encode(value, ResolvableType.NONE), reservation, transaction, writes);
-      else if (!store(reservation, value, loadedOptions)) reservation.cancel().join();
+      loaded = encode(value, ResolvableType.NONE);
     } catch (Exception error) {
       warn("could not store a value", error);
+      drop(key, value, reservation, Uncached.UNSTORABLE);
+      return;
     }
+    if (isChanged(key, transaction) || !mayStore(reads, transaction)) drop(key, value, reservation, Uncached.TRANSACTION);
+    else if (reads.sharing() == Sharing.AT_COMMIT) hold(key, loaded, reservation, transaction, reads);
+    else if (!storeLoaded(key, loaded, reservation)) reservation.cancel().join();
+  }
+
+  /** Gives up a reservation, and counts the call. */
+  void drop(String key, Object value, Reservation reservation, Uncached reason) {
+    countUncached(key, value, reason);
+    reservation.cancel().join();
+  }
+
+  /** Counts nothing without a value or a reason, or in an outage. */
+  void countUncached(String key, Object value, Uncached reason) {
+    if (value != null && reason != null && client.isAvailable()) client.countUncached(key, reason);
   }
 
   /** A value that is held back is encoded at once, because its caller may change it. */
@@ -191,9 +221,23 @@ final class CacheserviceCache implements Cache {
     return value == null ? null : format.codec(type).encode(value);
   }
 
-  void hold(String key, byte[] loaded, Reservation reservation, Transaction transaction, Writes writes) {
-    var options = options(ValueCodec.bytes()).loaded();
-    transaction.hold(key, reservation, loaded, writes == Writes.UNKNOWN ? () -> store(reservation, loaded, options) : null);
+  void hold(String key, byte[] loaded, Reservation reservation, Transaction transaction, Reads reads) {
+    Predicate<Boolean> settle = isCommitted -> {
+      if (isCommitted && reads.isCommitted()) return storeLoaded(key, loaded, reservation);
+      countUncached(key, loaded, Uncached.TRANSACTION);
+      return false;
+    };
+    transaction.hold(key, new Held(reservation, loaded, sizeOf(key, loaded, reads), reads, settle));
+  }
+
+  private static long sizeOf(String key, byte[] encoded, Reads reads) {
+    return 2L * key.length() + (encoded == null ? 0 : encoded.length) + reads.bytes();
+  }
+
+  private boolean storeLoaded(String key, byte[] loaded, Reservation reservation) {
+    if (store(reservation, loaded, options(ValueCodec.bytes()).loaded())) return true;
+    countUncached(key, loaded, reservation.whyNotStored());
+    return false;
   }
 
   private <T> boolean store(Reservation reservation, T value, EntryOptions<T> options) {
@@ -206,8 +250,11 @@ final class CacheserviceCache implements Cache {
 
   @Override
   public ValueWrapper get(Object key) {
-    String spelled = spellForRead(scope(), key);
-    return lookup(spelled, ResolvableType.NONE, transaction(), !DecoratedCall.reads(this, spelled)).join();
+    Scope scope = scope();
+    String spelled = spellForRead(scope, key);
+    boolean isAlone = !DecoratedCall.reads(this, spelled);
+    if (spelled == null && isAlone) client.countUncached(keys.spell(key), Uncached.NO_TENANT);
+    return lookup(spelled, ResolvableType.NONE, transaction(), isAlone).join();
   }
 
   @Override
@@ -225,7 +272,9 @@ final class CacheserviceCache implements Cache {
   public CompletableFuture<ValueWrapper> retrieve(Object key) {
     Scope scope = scope();
     var caller = new Caller(List.of(), scope);
-    var found = lookup(spellForRead(scope, key), ResolvableType.NONE, transaction());
+    String spelled = spellForRead(scope, key);
+    if (spelled == null) client.countUncached(keys.spell(key), Uncached.NO_TENANT);
+    var found = lookup(spelled, ResolvableType.NONE, transaction());
     if (caller.waits()) found.join();
     return caller.follow(found);
   }
@@ -256,7 +305,7 @@ final class CacheserviceCache implements Cache {
     String spelled = spell(scope(), key);
     Transaction transaction = transaction();
     if (transaction != null) {
-      replace(spelled, value, putOptions, client.reserveAsync(spelled).join(), transaction);
+      replace(spelled, value, putOptions, client.reserveAsync(spelled).join(), transaction, Reads.possible());
       return;
     }
     try {
@@ -267,6 +316,8 @@ final class CacheserviceCache implements Cache {
       }
     } catch (CacheServiceException error) {
       warn("could not store a value", error);
+      // The client has counted a value that is too large.
+      if (error instanceof CacheServiceException.InvalidArgument && error.metadata().isEmpty()) client.countUncached(spelled, Uncached.SET_BECAME_DELETION);
     }
     evictions.deleteInsteadOfPut(spelled);
   }
@@ -275,15 +326,37 @@ final class CacheserviceCache implements Cache {
    * Stores a changed row. If the key has changed since it was reserved, nobody knows which row is the newer one, and it
    * is evicted. In a transaction the old value goes at once, since the change may have committed by itself.
    */
-  void replace(String key, Object value, EntryOptions<Object> options, Reservation reservation, Transaction transaction) {
+  void replace(String key, Object value, EntryOptions<Object> options, Reservation reservation, Transaction transaction, Reads reads) {
+    if (reads.seesOthersChanges()) reservation = Reservation.LOST;
     if (transaction == null) {
-      if (!store(reservation, value, options)) evictions.delete(key);
+      if (!store(reservation, value, options)) deleteInstead(key, value);
       return;
     }
     transaction.evicted(key, prefixOf(key));
     Reservation vacated = reservation.vacate().join();
-    if (vacated == Reservation.LOST) evictions.delete(key);
-    else transaction.hold(key, vacated, null, () -> store(vacated, value, options));
+    if (vacated == Reservation.LOST) {
+      deleteInstead(key, value);
+      return;
+    }
+    // It is encoded again at the commit, which may give an entity its new version.
+    transaction.hold(key, new Held(vacated, null, sizeOf(key, encodeOrNull(value), reads), reads, isCommitted -> {
+      if (isCommitted && reads.isKept() && store(vacated, value, options)) return true;
+      if (isCommitted) countUncached(key, value, Uncached.SET_BECAME_DELETION);
+      return false;
+    }));
+  }
+
+  private void deleteInstead(String key, Object value) {
+    countUncached(key, value, Uncached.SET_BECAME_DELETION);
+    evictions.delete(key);
+  }
+
+  private byte[] encodeOrNull(Object value) {
+    try {
+      return encode(value, ResolvableType.NONE);
+    } catch (Exception isReportedAtTheCommit) {
+      return null;
+    }
   }
 
   /** It does not wait for a commit, since its entry may be a lock. */

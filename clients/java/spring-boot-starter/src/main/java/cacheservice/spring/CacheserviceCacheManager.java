@@ -24,7 +24,7 @@ import org.springframework.util.ClassUtils;
  *
  * <p>A Flux emits its elements only when all have been loaded. Calls of {@code put} and {@code evict} block, also in
  * reactive code, and do not know of a reactive transaction. {@code putIfAbsent} never waits for a commit, and throws
- * whenever it fails. A transaction holds back at most 10,000 values, and 16 MiB of loaded ones.
+ * whenever it fails. A transaction holds back at most 10,000 values, of 16 MiB in all.
  *
  * <p>Interface projections, protobuf messages, and entities that are enhanced for lazy loading are not cached. Nor is a
  * value that would come back changed, such as one with {@code readResolve}, or a set that is sorted by a lambda.

@@ -25,6 +25,7 @@ import org.springframework.util.unit.DataSize;
  * @param token Token that identifies this service in the nodes' access file.
  * @param ssl TLS for the connections to the nodes.
  * @param nearCache Copies of popular entries in this process.
+ * @param jdbc How the starter learns whether a transaction has written.
  */
 @ConfigurationProperties(prefix = "cacheservice", ignoreUnknownFields = false)
 public record CacheserviceProperties(
@@ -37,7 +38,8 @@ public record CacheserviceProperties(
     @DefaultValue("16") int maxLoadsInOutage,
     String token,
     @DefaultValue Tls ssl,
-    @DefaultValue NearCacheSettings nearCache) {
+    @DefaultValue NearCacheSettings nearCache,
+    @DefaultValue JdbcSettings jdbc) {
 
   public CacheserviceProperties {
     requireNotNegative(timeToLive);
@@ -75,6 +77,14 @@ public record CacheserviceProperties(
       if (maxSize != null && maxSize.toBytes() < 1) throw new IllegalArgumentException("near-cache.max-size must be above 0");
     }
   }
+
+  /**
+   * The observation of the application's DataSources.
+   *
+   * @param observe Whether to watch their statements. Without that, only read-only transactions share their loads at once.
+   * @param readOnlyFunctions Further SQL functions that change no row, with their schema if the queries name it.
+   */
+  public record JdbcSettings(@DefaultValue("true") boolean observe, @DefaultValue List<String> readOnlyFunctions) {}
 
   NearCache nearCacheOption() {
     if (!nearCache.enabled()) return NearCache.OFF;

@@ -12,6 +12,7 @@ import java.util.function.UnaryOperator;
 import org.springframework.context.i18n.LocaleContext;
 import org.springframework.context.i18n.LocaleContextHolder;
 import org.springframework.core.task.TaskDecorator;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
 
 /**
@@ -39,7 +40,7 @@ final class Caller {
 
   private final Thread thread = Thread.currentThread();
   /** So does the thread that goes on for an event loop, or there would be one for each of its requests. */
-  private final boolean cannotWait = isEventLoop() || RESUMED.get() != null && RESUMED.get().cannotWait;
+  private boolean cannotWait = isEventLoop() || RESUMED.get() != null && RESUMED.get().cannotWait;
   private final LocaleContext locale;
   private final UnaryOperator<Runnable> propagation;
   private Scope scope;
@@ -59,6 +60,15 @@ final class Caller {
     this.locale = locale;
     this.propagation = propagation;
     this.scope = scope;
+  }
+
+  /**
+   * For a suspending function, whose thread may be the one that has to resume the load that it would wait for. A thread
+   * with a transaction or a session waits all the same, because only that thread can tell what the function may read.
+   */
+  Caller suspending() {
+    cannotWait |= !TransactionSynchronizationManager.isActualTransactionActive() && TransactionSynchronizationManager.getResourceMap().isEmpty();
+    return this;
   }
 
   /** For a call whose caches are only known after it has begun. */

@@ -22,14 +22,16 @@ final class DecoratedCall {
   private final Cache decorator;
   private final Object key;
   private final Predicate<Object> cacheIf;
+  private final Object[] arguments;
   private CacheserviceCache readCache;
   private String readKey;
   private boolean isLoading, isShared, hasRun, isKept;
 
-  DecoratedCall(Cache decorator, Object key, Predicate<Object> cacheIf) {
+  DecoratedCall(Cache decorator, Object key, Predicate<Object> cacheIf, Object[] arguments) {
     this.decorator = decorator;
     this.key = key;
     this.cacheIf = cacheIf;
+    this.arguments = arguments;
   }
 
   /** Our cache reports a read. Returns whether a load will follow a miss, and count it. */
@@ -47,6 +49,12 @@ final class DecoratedCall {
     if (call == null || !call.isLoading) return () -> true;
     call.isShared = call.readCache == cache && Objects.equals(key, call.readKey);
     return call.isShared ? () -> call.isKept : null;
+  }
+
+  /** Returns those of the method whose load our cache has just reported, or null if it is no such method. */
+  static Object[] arguments() {
+    DecoratedCall call = CURRENT.get();
+    return call != null && call.isLoading ? call.arguments : null;
   }
 
   /** {@code read} and {@code put} call the decorator under Spring's error handler. Throws the method's own exception. */

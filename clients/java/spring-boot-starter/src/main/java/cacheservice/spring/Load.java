@@ -8,9 +8,11 @@ import cacheservice.CacheServiceException.*;
 import cacheservice.Claim;
 import cacheservice.EntryOptions;
 import cacheservice.Reservation;
-import cacheservice.spring.Transaction.Writes;
+import cacheservice.Scope;
+import cacheservice.Uncached;
+import cacheservice.spring.reads.Reads;
+import cacheservice.spring.reads.Sharing;
 import io.grpc.Context;
-import java.util.UUID;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
@@ -28,49 +30,57 @@ final class Load {
   /** Stands for the value of a key that waits for the end of a transaction. */
   private record Reserved(long version) {}
 
+  /**
+   * @param key the application's
+   * @param stored null if the key lacks a tenant
+   * @param arguments those of the method, or null if they are not known
+   */
+  record Call(Scope scope, Object key, String stored, ResolvableType type, Predicate<Object> cacheIf, Object[] arguments) {}
+
   private final CacheserviceCache cache;
+  private final Call call;
   private final String key;
-  private final ResolvableType type;
-  private final Predicate<Object> cacheIf;
   private final Transaction transaction;
   private final EntryOptions<Object> options;
+  private final boolean isShared;
   private volatile boolean hasRun;
 
-  /** {@code transaction} is null outside of one, and {@code key} if it lacks a tenant. */
-  static Load of(CacheserviceCache cache, String key, ResolvableType type, Predicate<Object> cacheIf, Transaction transaction) {
-    boolean isUnshared = key == null || cache.isOutdated(key) && !cache.isChanged(key, transaction);
-    return isUnshared ? unshared(cache, key, type) : new Load(cache, key, type, cacheIf, transaction);
+  /** {@code transaction} is null outside of one. */
+  static Load of(CacheserviceCache cache, Call call, Transaction transaction) {
+    if (call.stored() == null) return unshared(cache, call, Uncached.NO_TENANT);
+    if (cache.isChanged(call.stored(), transaction)) return unshared(cache, call, Uncached.TRANSACTION);
+    return cache.isOutdated(call.stored()) ? unshared(cache, call, null) : new Load(cache, call, transaction, true, null);
   }
 
-  /** It neither reads nor writes the key, but needs a permit like any other. */
-  static Load unshared(CacheserviceCache cache, String key, ResolvableType type) {
-    return new Load(cache, (key == null ? cache.prefix() : key) + "#" + UUID.randomUUID(), type, value -> false, null);
+  /** It neither reads nor writes the key, but needs a permit like any other. Without a reason, it is not counted. */
+  static Load unshared(CacheserviceCache cache, Call call, Uncached reason) {
+    return new Load(cache, call, null, false, reason);
   }
 
-  private Load(CacheserviceCache cache, String key, ResolvableType type, Predicate<Object> cacheIf, Transaction transaction) {
+  private Load(CacheserviceCache cache, Call call, Transaction transaction, boolean isShared, Uncached whyNot) {
     this.cache = cache;
-    this.key = key;
-    this.type = type;
-    this.cacheIf = cacheIf;
+    this.call = call;
     this.transaction = transaction;
-    options =
-        cache.options(cache.format.codec(type))
+    this.isShared = isShared;
+    key = call.stored() != null ? call.stored() : cache.spellForReport(call.scope(), call.key());
+    var shared =
+        cache.options(cache.format.codec(call.type()))
             .unless(
                 value -> {
-                  boolean isKept = cacheIf.test(value);
+                  boolean isKept = call.cacheIf().test(value);
                   if (isKept) cache.puts.increment();
                   return !isKept;
                 });
+    options = isShared ? shared : shared.unshared(whyNot);
   }
 
   /** Throws the method's own exception, or the client's if the load is refused. */
   Object get(Callable<?> method) throws Exception {
-    if (cache.isChanged(key, transaction)) return run(method);
     Object value = get(method, firstOptions());
     if (!(value instanceof Reserved reserved)) return value;
     ValueWrapper own = ownValue(reserved);
     if (own != null) return own.get();
-    return transaction.writes() == Writes.NONE ? get(method, options) : run(method);
+    return get(method, optionsBesideReservation());
   }
 
   private Object get(Callable<?> method, EntryOptions<Object> options) throws Exception {
@@ -91,6 +101,11 @@ final class Load {
     return transaction == null ? options : options.ifReserved(Reserved::new);
   }
 
+  /** Transactions that can only store at their commits would replace each other's reservations, and none would be left. */
+  private EntryOptions<Object> optionsBesideReservation() {
+    return transaction.describe(Reads.possible()).sharing() == Sharing.AT_ONCE ? options : options.unshared(Uncached.TRANSACTION);
+  }
+
   private <T> T run(Callable<T> method) throws Exception {
     hasRun = true;
     cache.misses.increment();
@@ -109,30 +124,36 @@ final class Load {
     return own;
   }
 
-  /** Runs the method, and ends the lease without its value if that may contain old rows or uncommitted changes. */
+  /** Runs the method, and ends the lease without its value if that may contain uncommitted changes. */
   private CompletableFuture<Object> admit(Callable<CompletableFuture<Object>> method) throws Exception {
-    boolean mayBeOld = OldReads.inThread();
-    CompletableFuture<Object> loading = method.call();
-    if (transaction == null && !mayBeOld || loading.isCompletedExceptionally()) return loading;
-    Claim<?> claim = Claim.current().orElseThrow();
-    if (transaction == null) {
-      return loading.thenCompose(value -> claim.skip("the loader's session had read rows before").thenApply(unused -> value));
+    if (!isShared) return method.call();
+    Reads reads = Reads.begin(call.arguments());
+    CompletableFuture<Object> loading;
+    try {
+      loading = method.call();
+    } finally {
+      reads.end();
     }
-    return (mayBeOld ? completedFuture(Writes.SOME) : transaction.writesSeenBy(loading)).thenCompose(writes ->
-        writes == Writes.NONE ? loading : loading.thenCompose(value -> hold(claim, value, writes).thenApply(unused -> value)));
+    if (loading.isCompletedExceptionally()) return loading;
+    if (transaction != null) transaction.describe(reads);
+    Claim<?> claim = Claim.current().orElseThrow();
+    claim.readSince(reads.since());
+    if (reads.sharing() == Sharing.AT_ONCE) return loading;
+    return loading.thenCompose(value -> hold(claim, value, reads).thenApply(unused -> value));
   }
 
-  private CompletableFuture<Void> hold(Claim<?> claim, Object value, Writes writes) {
+  private CompletableFuture<Void> hold(Claim<?> claim, Object value, Reads reads) {
     byte[] bytes;
     try {
-      if (!cacheIf.test(value)) return claim.skip("the application has refused the value");
-      bytes = cache.encode(value, type);
+      if (!call.cacheIf().test(value)) return claim.skip(value, Uncached.DECLINED);
+      if (!CacheserviceCache.mayStore(reads, transaction)) return claim.skip(value, Uncached.TRANSACTION);
+      bytes = cache.encode(value, call.type());
     } catch (Exception error) {
       cache.warn("could not store a value", error);
-      return claim.skip("the value cannot be encoded");
+      return claim.skip(value, Uncached.UNSTORABLE);
     }
-    return claim.reserve().thenAccept(reservation -> {
-      if (reservation != Reservation.LOST) cache.hold(key, bytes, reservation, transaction, writes);
+    return claim.reserve(value).thenAccept(reservation -> {
+      if (reservation != Reservation.LOST) cache.hold(key, bytes, reservation, transaction, reads);
     });
   }
 
@@ -141,7 +162,9 @@ final class Load {
     if (hasRun || !(error instanceof CacheServiceException) || error instanceof Cancelled) return false;
     if (error instanceof LoadFailed || error instanceof DeadlineExceeded || error instanceof Overloaded) return false;
     // Spring allows a cached method to call another one with the same cache and key.
-    if (!(error instanceof RecursiveLoad)) cache.warn("is bypassed", error);
+    if (error instanceof RecursiveLoad) return true;
+    cache.warn("is bypassed", error);
+    cache.client.countUncached(key, Uncached.UNSTORABLE);
     return true;
   }
 
@@ -162,7 +185,6 @@ final class Load {
     }
 
     CompletableFuture<Object> start() {
-      if (cache.isChanged(key, transaction)) return call(context, () -> run(method));
       get(firstOptions())
           .thenCompose(value -> value instanceof Reserved reserved ? step(context, () -> reserved(reserved)) : completedFuture(value))
           .whenComplete((value, error) -> context.run(() -> {
@@ -183,7 +205,7 @@ final class Load {
     private CompletableFuture<Object> reserved(Reserved reserved) throws Exception {
       ValueWrapper own = ownValue(reserved);
       if (own != null) return completedFuture(own.get());
-      return transaction.writes() == Writes.NONE ? get(options) : begin();
+      return get(optionsBesideReservation());
     }
 
     /** After a future that is complete, the caller stays until it is stored, so that what it chains runs in its thread. */

@@ -2,7 +2,10 @@ package cacheservice.spring;
 
 import cacheservice.CacheClient;
 import cacheservice.NearCache;
+import cacheservice.ReadTime;
 import cacheservice.Scope;
+import cacheservice.Uncached;
+import cacheservice.spring.reads.Reads;
 import io.grpc.Context;
 import java.lang.reflect.Method;
 import java.util.ArrayList;
@@ -31,6 +34,7 @@ import org.springframework.cache.interceptor.CacheableOperation;
 import org.springframework.context.expression.AnnotatedElementKey;
 import org.springframework.core.GenericTypeResolver;
 import org.springframework.core.KotlinDetector;
+import org.springframework.core.MethodParameter;
 import org.springframework.core.ReactiveAdapter;
 import org.springframework.core.ReactiveAdapterRegistry;
 import org.springframework.core.ResolvableType;
@@ -53,6 +57,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
   private final KeyExpressions keys = new KeyExpressions();
   private final ConfigurableListableBeanFactory beans;
   private List<TaskDecorator> decorators;
+  private String prefix;
   private volatile boolean started;
 
   LoadingCacheInterceptor(CacheInterceptor original, ConfigurableListableBeanFactory beans) {
@@ -66,6 +71,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
   public void afterSingletonsInstantiated() {
     super.afterSingletonsInstantiated();
     decorators = beans.getBeanProvider(TaskDecorator.class).orderedStream().toList();
+    prefix = beans.getBean(CacheserviceProperties.class).prefix();
     keys.addAll(beans, getCacheOperationSource());
     started = true;
   }
@@ -76,9 +82,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
    */
   @Override
   public Object invoke(MethodInvocation invocation) throws Throwable {
-    if (!(invocation instanceof ProxyMethodInvocation original) || KotlinDetector.isSuspendingFunction(invocation.getMethod())) {
-      return super.invoke(invocation);
-    }
+    if (!(invocation instanceof ProxyMethodInvocation original)) return super.invoke(invocation);
     CacheOperationInvoker invoker =
         () -> {
           try {
@@ -101,7 +105,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     if (operations == null) return super.execute(invoker, target, method, arguments);
     if (operations.size() == 1
         && operations.iterator().next() instanceof CacheableOperation operation
-        && !KotlinDetector.isSuspendingFunction(method)) {
+        && (!KotlinDetector.isSuspendingFunction(method) || operation.isSync() && !suspendsForPublisher(method))) {
       var call = new Operation(getCacheOperationMetadata(operation, method, targetClass), arguments, target);
       if (call.onlyCache() != null) return call.load(invoker, valueType(method, targetClass));
       if (!operation.isSync() && !isAsync(method.getReturnType()) && call.hasOnlyDecorator()) return call.loadDecorated(invoker);
@@ -120,6 +124,10 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       call.operations.add(context);
     }
     return context;
+  }
+
+  private static boolean suspendsForPublisher(Method method) {
+    return isAsync(new MethodParameter(method, -1).getParameterType());
   }
 
   private static boolean isAsync(Class<?> declared) {
@@ -194,13 +202,43 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     }
 
     Object loadDecorated(CacheOperationInvoker invoker) {
-      if (!isConditionPassing(null)) return invoker.invoke();
+      if (!isConditionPassing(null)) return bypass(invoker, Uncached.DECLINED);
       Object key = key();
-      if (isTaken(key)) return invoker.invoke();
+      if (isTaken(key)) return bypass(invoker, Uncached.OTHER_TEMPLATE);
       Cache cache = getCaches().iterator().next();
-      Object value = wrapping(() -> new DecoratedCall(cache, key, this::canPutToCache)
+      Object value = wrapping(() -> new DecoratedCall(cache, key, this::canPutToCache, arguments)
           .get(() -> doGet(cache, key), () -> ObjectUtils.unwrapOptional(proceed(invoker)), loaded -> doPut(cache, key, loaded)));
       return asDeclared(value);
+    }
+
+    private Object bypass(CacheOperationInvoker invoker, Uncached reason) {
+      Object result = invoker.invoke();
+      if (result != null) countUncached(reason);
+      return result;
+    }
+
+    private void countUncached(Uncached reason) {
+      for (Cache cache : super.getCaches()) {
+        if (clientBehind(cache) instanceof CacheClient client) client.countUncached(keyForReport(cache), reason);
+      }
+    }
+
+    /** It names only the cache if a decorator may change the key, or a condition keeps the key from being evaluated. */
+    private String keyForReport(Cache cache) {
+      if (!(cache instanceof CacheserviceCache ours)) return new KeySpelling(prefix, cache.getName()).start();
+      try {
+        return ours.spellForReport(ours.scope(), again().key());
+      } catch (RuntimeException hasNoKey) {
+        return ours.prefix();
+      }
+    }
+
+    /** A load of ours counts this itself. */
+    @Override
+    protected boolean canPutToCache(Object value) {
+      boolean isKept = super.canPutToCache(value);
+      if (!isKept && value != null && views != null) countUncached(Uncached.DECLINED);
+      return isKept;
     }
 
     private Object asDeclared(Object value) {
@@ -218,15 +256,16 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
 
     @SuppressWarnings("unchecked")
     Object load(CacheOperationInvoker invoker, ResolvableType type) {
-      if (!isConditionPassing(null)) return invoker.invoke();
+      if (!isConditionPassing(null)) return bypass(invoker, Uncached.DECLINED);
       Object generated = key();
       CacheserviceCache cache = onlyCache();
       Scope scope = cache.scope();
       String key = cache.spellForRead(scope, generated);
+      var call = new Load.Call(scope, generated, key, type, this::canPutToCache, arguments);
       Function<Transaction, Load> load =
           isTaken(generated)
-              ? transaction -> Load.unshared(cache, key, type)
-              : transaction -> Load.of(cache, key, type, this::canPutToCache, transaction);
+              ? transaction -> Load.unshared(cache, call, Uncached.OTHER_TEMPLATE)
+              : transaction -> Load.of(cache, call, transaction);
       Class<?> declared = getMethod().getReturnType();
       if (declared == CompletableFuture.class) {
         var caller = new Caller(decorators, scope);
@@ -235,9 +274,11 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
           return (CompletableFuture<Object>) proceed(invoker);
         });
       }
-      ReactiveAdapter adapter = ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared);
+      // Within Spring's proxies, a suspending function returns a Mono.
+      boolean suspends = declared == Object.class && KotlinDetector.isSuspendingFunction(getMethod());
+      ReactiveAdapter adapter = suspends ? Publishers.monoAdapter() : ReactiveAdapterRegistry.getSharedInstance().getAdapter(declared);
       if (adapter != null) {
-        var caller = new Caller(decorators, scope);
+        var caller = suspends ? new Caller(decorators, scope).suspending() : new Caller(decorators, scope);
         return Publishers.load(cache, load, caller, () -> hasKey(cache, scope, key), adapter, () -> {
           requireKey(cache, scope, key);
           return proceed(invoker);
@@ -304,10 +345,13 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     }
 
     /** A put without a reservation becomes an eviction: if its key is only known afterwards, or an event loop would wait. */
-    void reserve() {
+    void reserve(ReadTime since) {
       CacheOperation operation = getOperation();
       boolean isPut = operation instanceof CachePutOperation && !operation.getKey().contains("#result") && !Caller.isEventLoop();
-      if (!(isPut || operation instanceof CacheableOperation && isConditionPassing(null))) return;
+      // A reservation would void the lease of a synchronised method.
+      boolean isLoad = operation instanceof CacheableOperation cacheable && !cacheable.isSync();
+      if (isLoad && !isConditionPassing(null)) countUncached(Uncached.DECLINED);
+      if (!(isPut || isLoad && isConditionPassing(null))) return;
       ourViews().forEach(view -> {
         String key;
         try {
@@ -315,7 +359,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
         } catch (RuntimeException needsTheMethod) {
           return;
         }
-        view.reserve(key);
+        view.reserve(key, since);
       });
     }
   }
@@ -330,7 +374,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     }
 
     Object execute(CacheOperationInvoker invoker, Object target, Method method, Object[] arguments) {
-      CacheOperationInvoker guarded = () -> caller == null ? run(invoker) : wrapping(() -> caller.call(() -> run(invoker)));
+      CacheOperationInvoker guarded = () -> caller == null ? run(invoker, arguments) : wrapping(() -> caller.call(() -> run(invoker, arguments)));
       SpringsCall outer = STARTING.get();
       STARTING.set(this);
       boolean isOver = true;
@@ -347,20 +391,24 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       }
     }
 
-    private Object run(CacheOperationInvoker invoker) {
+    private Object run(CacheOperationInvoker invoker, Object[] arguments) {
       operations.forEach(Operation::requireTenant);
       for (Operation operation : operations) {
         if (caller != null && !caller.waits()) {
           operation.ourViews().filter(view -> view.readKey() != null).forEach(view -> operation.requireKey(view.cache, view.scope, view.readKey()));
         }
-        operation.reserve();
       }
       if (!storesResult()) return invoker.invoke();
+      ReadTime since = Reads.possible().since();
+      operations.forEach(operation -> operation.reserve(since));
+      Reads reads = Reads.begin(arguments);
       Context withoutCopies = NearCache.bypassedIn(Context.current()), previous = withoutCopies.attach();
       try {
         return invoker.invoke();
       } finally {
         withoutCopies.detach(previous);
+        reads.end();
+        views().forEach(view -> view.ran(reads));
       }
     }
 

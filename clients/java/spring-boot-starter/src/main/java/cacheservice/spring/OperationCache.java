@@ -1,7 +1,10 @@
 package cacheservice.spring;
 
+import cacheservice.ReadTime;
 import cacheservice.Reservation;
 import cacheservice.Scope;
+import cacheservice.Uncached;
+import cacheservice.spring.reads.Reads;
 import java.util.List;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
@@ -30,6 +33,11 @@ final class OperationCache implements Cache {
   /** Whether the publisher has run without the tenant of its call, so that its result may be another one's. */
   private volatile boolean hasLostTenant;
   private volatile Reservation reservation = Reservation.LOST;
+  /** Since when the reservation shows that the key is unchanged. */
+  private volatile ReadTime reservedSince;
+  /** Null until the method has run. */
+  private volatile Reads reads;
+  private volatile boolean isSubscribed;
 
   /** An entry that is not of this type is a miss. {@code caller} is null unless the method returns a future or a publisher. */
   OperationCache(CacheserviceCache cache, ResolvableType type, boolean isCacheable, Predicate<Object> isTaken, Caller caller) {
@@ -47,11 +55,16 @@ final class OperationCache implements Cache {
     return readKey;
   }
 
-  /** A method that may read old rows gets no reservation, so that its result is not stored. */
-  void reserve(String key) {
-    if (OldReads.inThread()) return;
+  /** {@code since} is null unless the method may read older rows. */
+  void reserve(String key, ReadTime since) {
     reservedKey = key;
-    reservation = cache.client.reserveAsync(key).join();
+    reservation = cache.client.reserveAsync(key, since).join();
+    reservedSince = since != null ? since : ReadTime.now();
+  }
+
+  /** Call it in the thread that has run the method. */
+  void ran(Reads reads) {
+    this.reads = callersTransaction == null ? reads : callersTransaction.describe(reads);
   }
 
   /** Gives up a reservation that no put has used. */
@@ -67,6 +80,7 @@ final class OperationCache implements Cache {
 
   void subscribedIn(Transaction transaction) {
     subscribersTransaction = transaction;
+    isSubscribed = true;
     if (!scope.isCurrent()) hasLostTenant = true;
     if (transaction != null && earlyEviction != null) earlyEviction.accept(transaction);
   }
@@ -97,9 +111,29 @@ final class OperationCache implements Cache {
   @Override
   public void put(Object key, Object value) {
     String spelled = isCacheable ? cache.spellForRead(scope, key) : cache.spell(scope, key);
-    Reservation own = hasLostTenant || isTaken.test(key) ? Reservation.LOST : take(spelled);
-    if (isCacheable) cache.fill(spelled, value, own, transaction());
-    else cache.replace(spelled, value, cache.loadedOptions, own, transaction());
+    Transaction transaction = transaction();
+    Reads all = allReads();
+    Reservation own = take(spelled);
+    Uncached obstacle = obstacle(key, spelled, own, all);
+    if (!isCacheable) cache.replace(spelled, value, cache.loadedOptions, obstacle == null ? own : Reservation.LOST, transaction, all);
+    else if (obstacle == null) cache.fill(spelled, value, own, transaction, all);
+    else cache.drop(cache.spellForReport(scope, key), value, own, obstacle);
+  }
+
+  /** A publisher does its work after its method has returned, in the transaction of its subscriber. */
+  private Reads allReads() {
+    Reads all = reads == null ? Reads.possible() : reads;
+    if (subscribersTransaction != null) subscribersTransaction.describe(all);
+    else if (isSubscribed && cache.transaction() != null) all.add(Reads.possible());
+    return all;
+  }
+
+  /** Returns why the reservation must not store the result, or null. */
+  private Uncached obstacle(Object key, String spelled, Reservation own, Reads all) {
+    if (spelled == null || hasLostTenant) return Uncached.NO_TENANT;
+    if (isTaken.test(key)) return Uncached.OTHER_TEMPLATE;
+    if (own == Reservation.LOST) return all.since() == null ? Uncached.LOST_LEASE : Uncached.OLD_READS;
+    return reservedSince.equals(ReadTime.earlier(reservedSince, all.since())) ? null : Uncached.OLD_READS;
   }
 
   @Override

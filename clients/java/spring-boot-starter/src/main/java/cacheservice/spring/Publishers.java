@@ -8,6 +8,7 @@ import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 import org.reactivestreams.Publisher;
 import org.springframework.core.ReactiveAdapter;
+import org.springframework.core.ReactiveAdapterRegistry;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Mono;
 import reactor.util.context.ContextView;
@@ -15,6 +16,10 @@ import reactor.util.context.ContextView;
 /** Caches the methods that return a publisher. It is a class of its own, because Reactor may be absent. */
 final class Publishers {
   private Publishers() {}
+
+  static ReactiveAdapter monoAdapter() {
+    return ReactiveAdapterRegistry.getSharedInstance().getAdapter(Mono.class);
+  }
 
   /** Each subscription reads the cache, and the method runs with its subscriber's context. */
   static Object load(

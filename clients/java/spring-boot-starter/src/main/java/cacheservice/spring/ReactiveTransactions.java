@@ -1,13 +1,10 @@
 package cacheservice.spring;
 
-import cacheservice.spring.Transaction.Writes;
 import java.lang.reflect.Field;
 import org.springframework.core.Ordered;
-import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.reactive.TransactionContext;
 import org.springframework.transaction.reactive.TransactionSynchronization;
 import org.springframework.transaction.reactive.TransactionSynchronizationManager;
-import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 import reactor.core.publisher.Mono;
 import reactor.core.scheduler.Schedulers;
@@ -15,24 +12,12 @@ import reactor.util.context.ContextView;
 
 /** Follows a transaction in a subscriber's context, as that of R2DBC. */
 final class ReactiveTransactions implements TransactionSynchronization, Ordered {
-  private static final boolean R2DBC =
-      ClassUtils.isPresent("org.springframework.r2dbc.connection.ConnectionHolder", ReactiveTransactions.class.getClassLoader());
-
   private final TransactionContext context;
   private final Transaction transaction;
 
   private ReactiveTransactions(TransactionContext context, Evictions evictions) {
     this.context = context;
-    Integer isolation = context.getCurrentTransactionIsolationLevel();
-    boolean hasSnapshot =
-        isolation != null ? isolation > TransactionDefinition.ISOLATION_READ_COMMITTED : R2DBC && R2dbcWrites.hasSnapshot(context);
-    Writes writes =
-        hasSnapshot || isolation != null && isolation == TransactionDefinition.ISOLATION_READ_UNCOMMITTED
-            ? Writes.SOME
-            : context.isCurrentTransactionReadOnly() ? Writes.NONE : Writes.UNKNOWN;
-    boolean asks = R2DBC && writes == Writes.UNKNOWN;
-    transaction = new Transaction(evictions, () -> writes, asks ? () -> R2dbcWrites.of(context).toFuture() : null);
-    if (hasSnapshot) transaction.rolledBack(); // The result of a put may be an old row too.
+    transaction = new Transaction(evictions, reads -> reads.add(context));
   }
 
   /** Returns null outside a transaction. */

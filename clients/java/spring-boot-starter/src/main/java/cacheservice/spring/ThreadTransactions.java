@@ -1,6 +1,6 @@
 package cacheservice.spring;
 
-import cacheservice.spring.Transaction.Writes;
+import cacheservice.spring.reads.Sharing;
 import org.apache.commons.logging.LogFactory;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -11,8 +11,8 @@ final class ThreadTransactions implements TransactionSynchronization {
   private RuntimeException failure;
 
   private ThreadTransactions(Evictions evictions) {
-    // Another thread must not use the connection.
-    transaction = new Transaction(evictions, () -> find(evictions) == this ? UncommittedWrites.ofThread() : Writes.UNKNOWN);
+    // Another thread cannot tell what the transaction has done.
+    transaction = new Transaction(evictions, reads -> reads.restrict(find(evictions) == this ? Sharing.AT_ONCE : Sharing.NEVER));
   }
 
   /** Returns null outside a transaction. */
@@ -47,7 +47,6 @@ final class ThreadTransactions implements TransactionSynchronization {
 
   @Override
   public void beforeCommit(boolean isReadOnly) {
-    if (transaction.hasValuesToStore() && transaction.writes() == Writes.FAILED) transaction.rolledBack();
     // Only afterCommit can throw to the caller, and that skips the later callbacks. So the last one does it.
     TransactionSynchronizationManager.registerSynchronization(
         new TransactionSynchronization() {

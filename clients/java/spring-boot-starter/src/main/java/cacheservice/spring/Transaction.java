@@ -3,10 +3,10 @@ package cacheservice.spring;
 import cacheservice.Log;
 import cacheservice.Reservation;
 import cacheservice.ValueCodec;
+import cacheservice.spring.reads.Reads;
 import java.util.*;
-import java.util.concurrent.CompletableFuture;
-import java.util.function.BooleanSupplier;
-import java.util.function.Supplier;
+import java.util.function.Consumer;
+import java.util.function.Predicate;
 import org.apache.commons.logging.LogFactory;
 import org.springframework.cache.Cache.ValueWrapper;
 import org.springframework.cache.support.SimpleValueWrapper;
@@ -19,58 +19,33 @@ import org.springframework.cache.support.SimpleValueWrapper;
  * A value that may contain uncommitted changes is held back, and stored after the commit if its key is unchanged.
  */
 final class Transaction {
-  private static final int MAX_HELD = 10_000, MAX_HELD_BYTES = 16 << 20;
+  static final int MAX_HELD = 10_000, MAX_HELD_BYTES = 16 << 20;
   /** Beyond these, a cache is cleared at the end, in place of its further keys. A key has at most a kilobyte. */
   static final int MAX_KEY_BYTES = 16 << 20, KEY_OVERHEAD_BYTES = 100, MAX_PREFIXES = 10_000;
 
-  /** Whether a query may see uncommitted changes, from the best case to the worst. */
-  enum Writes {
-    NONE,
-    UNKNOWN,
-    /** Its values are never stored: a row may change again, or be rolled back to a savepoint, without our knowing. */
-    SOME,
-    /** The database will roll back, even if it is told to commit. */
-    FAILED
-  }
-
   /**
    * @param loaded the encoded value of a load, or null for a put or an absence
-   * @param store returns whether it has stored the value; null if it never will
+   * @param size the bytes of the value and of what belongs to it
+   * @param settle is told whether Spring has committed, and returns whether it has stored the value
    */
-  private record Held(Reservation reservation, byte[] loaded, BooleanSupplier store) {
-    int size() {
-      return loaded == null ? 0 : loaded.length;
-    }
-  }
+  record Held(Reservation reservation, byte[] loaded, long size, Reads reads, Predicate<Boolean> settle) {}
 
   final Evictions evictions;
-  private final Supplier<Writes> writes;
-  private final Supplier<CompletableFuture<Writes>> laterWrites;
+  private final Consumer<Reads> describer;
   private Set<String> keys = new LinkedHashSet<>(), prefixes = new LinkedHashSet<>();
   private Map<String, Held> held = new LinkedHashMap<>();
   private long heldBytes, keyBytes;
   private boolean isWhole = true, hasEnded;
 
-  Transaction(Evictions evictions, Supplier<Writes> writes) {
-    this(evictions, writes, null);
-  }
-
-  /** @param laterWrites asks a database without blocking, from any thread; null if only {@code writes} can tell */
-  Transaction(Evictions evictions, Supplier<Writes> writes, Supplier<CompletableFuture<Writes>> laterWrites) {
+  Transaction(Evictions evictions, Consumer<Reads> describer) {
     this.evictions = evictions;
-    this.writes = writes;
-    this.laterWrites = laterWrites;
+    this.describer = describer;
   }
 
-  /** Tells what a load may have seen. Call it in the thread in which its method has run. */
-  CompletableFuture<Writes> writesSeenBy(CompletableFuture<?> loading) {
-    if (laterWrites != null) return loading.thenCompose(value -> laterWrites.get());
-    return CompletableFuture.completedFuture(writes());
-  }
-
-  /** May ask the database. */
-  Writes writes() {
-    return writes.get();
+  /** Adds what the resources of the thread do not tell. Call it in the thread that has run the method. */
+  Reads describe(Reads reads) {
+    describer.accept(reads);
+    return reads;
   }
 
   synchronized boolean covers(String key, String prefix) {
@@ -97,8 +72,7 @@ final class Transaction {
   }
 
   /** Holds back a value. That of a future may arrive after the end. */
-  void hold(String key, Reservation reservation, byte[] loaded, BooleanSupplier store) {
-    var value = new Held(reservation, loaded, store);
+  void hold(String key, Held value) {
     boolean isCommitted;
     synchronized (this) {
       forget(key);
@@ -114,7 +88,9 @@ final class Transaction {
 
   private void forget(String key) {
     Held old = held.remove(key);
-    if (old != null) heldBytes -= old.size();
+    if (old == null) return;
+    heldBytes -= old.size();
+    old.settle().test(false);
   }
 
   /** Returns the value that was loaded under the reservation with this version, or null. */
@@ -123,16 +99,13 @@ final class Transaction {
     synchronized (this) {
       own = isWhole ? held.get(key) : null;
     }
-    if (own == null || own.reservation().version() != version) return null;
+    if (own == null || own.reservation().version() != version || !own.reads().isKept()) return null;
+    own.reads().passOn();
     try {
       return new SimpleValueWrapper(own.loaded() == null ? null : codec.decode(own.loaded()));
     } catch (Exception ofAnotherType) {
       return null;
     }
-  }
-
-  synchronized boolean hasValuesToStore() {
-    return isWhole && held.values().stream().anyMatch(value -> value.store() != null);
   }
 
   /** Notes that the database keeps at most a part of the transaction, so that none of its values is stored. */
@@ -176,7 +149,7 @@ final class Transaction {
   }
 
   private static boolean settle(Held value, boolean isCommitted) {
-    if (isCommitted && value.store() != null && value.store().getAsBoolean()) return true;
+    if (value.settle().test(isCommitted)) return true;
     value.reservation().cancel().join();
     return false;
   }

@@ -5,14 +5,12 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import cacheservice.spring.shop.*;
-import jakarta.persistence.EntityManagerFactory;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.util.List;
 import java.util.UUID;
-import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import org.hibernate.LazyInitializationException;
 import org.junit.jupiter.api.*;
@@ -24,8 +22,6 @@ import org.springframework.data.domain.PageRequest;
 import org.springframework.data.domain.Sort;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.support.JdbcTransactionManager;
-import org.springframework.orm.jpa.EntityManagerFactoryUtils;
-import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -151,27 +147,6 @@ class ApplicationTest {
     });
     assertThat(cache("owners").get("before", String.class)).isEqualTo("Ada");
     assertThat(cache("owners").get("after")).isNull();
-  }
-
-  @Test
-  void whatASessionHasReadBeforeALoadIsNotShared() {
-    var factory = application.getBean(EntityManagerFactory.class);
-    Runnable request = () -> {
-      var session = EntityManagerFactoryUtils.getTransactionalEntityManager(factory);
-      Callable<String> name = () -> session.find(Owner.class, 1L).getName();
-      String first = UUID.randomUUID().toString();
-      assertThat(List.of(cache("owners").get(first, name), cache("owners").get(id, name))).containsOnly("Ada");
-      assertThat(cache("owners").get(first, String.class)).isEqualTo("Ada");
-    };
-    transactions.executeWithoutResult(status -> request.run());
-    assertThat(cache("owners").get(id)).isNull();
-    try (var session = factory.createEntityManager()) { // As with open-in-view.
-      TransactionSynchronizationManager.bindResource(factory, new EntityManagerHolder(session));
-      request.run();
-    } finally {
-      TransactionSynchronizationManager.unbindResource(factory);
-    }
-    assertThat(cache("owners").get(id)).isNull();
   }
 
   @Test

@@ -12,6 +12,7 @@ final class Node {
           """
           {"lease_seconds": 3600, "stale_if_error_seconds": 3600, "slow_failure_seconds": 600,
            "namespaces": {"failing": {"slow_failure_seconds": 0.000001, "retry_seconds": 600},
+                          "limited": {"max_concurrent_loads": 1, "origin": "limited"},
                           "near/products": {"near_cache": true}, "tenants/products": {"near_cache": true}}}""");
 
   final String address;

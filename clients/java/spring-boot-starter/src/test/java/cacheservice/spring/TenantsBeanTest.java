@@ -189,7 +189,7 @@ class TenantsBeanTest {
 
   @Test
   void theEndOfATransactionAppliesEachChangeForTheTenantThatMadeIt() {
-    var transactions = new TransactionTemplate(new TransactionTest.Opaque());
+    var transactions = new TransactionTemplate(TransactionTest.asBean(application, new TransactionTest.Opaque()));
     TENANT.set("globex");
     for (Runnable removal : List.<Runnable>of(() -> shop.evict(id), shop::clear)) {
       transactions.executeWithoutResult(status -> {

@@ -171,7 +171,7 @@ public class TenantsTest {
   }
 
   @Test
-  void aReactiveTransactionSharesItsLoadUntilItHasWritten() {
+  void aReactiveTransactionThatMayWriteSharesNothingBeforeItsCommit() {
     var database = ConnectionFactories.get("r2dbc:postgresql://postgres@127.0.0.1:" + port + "/postgres");
     var sql = DatabaseClient.create(database);
     Mono<String> query = sql.sql("SELECT doomed::text FROM acme.account WHERE id = 13").mapValue(String.class).one();
@@ -183,7 +183,7 @@ public class TenantsTest {
           .concatWith(sql.sql("UPDATE acme.account SET doomed = true WHERE id = 13").then().then(accounts.reactive(2, query)))
           .concatWith(elsewhere(accounts.reactive(2, own)));
     });
-    assertThat(seen.collectList().block()).containsExactly("false", "false", "true", "own");
+    assertThat(seen.collectList().block()).containsExactly("false", "own", "true", "own");
   }
 
   private static <T> Mono<T> elsewhere(Mono<T> call) {

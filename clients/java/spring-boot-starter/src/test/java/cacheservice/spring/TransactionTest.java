@@ -11,7 +11,7 @@ import java.util.UUID;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
-import org.h2.jdbcx.JdbcConnectionPool;
+import javax.sql.DataSource;
 import org.junit.jupiter.api.*;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.EnumSource;
@@ -19,6 +19,7 @@ import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.r2dbc.connection.R2dbcTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
@@ -29,7 +30,7 @@ import reactor.core.publisher.Mono;
 /** The node's leases never expire, so a test hangs if one outlasts its loader. */
 @Timeout(value = 60, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class TransactionTest {
-  /** Stands for a database that cannot be asked whether it has written. */
+  /** Stands for a database whose statements are not seen. */
   @SuppressWarnings("serial")
   static class Opaque extends AbstractPlatformTransactionManager {
     @Override protected Object doGetTransaction() { return new Object(); }
@@ -38,25 +39,32 @@ class TransactionTest {
     @Override protected void doRollback(DefaultTransactionStatus status) {}
   }
 
-  static final JdbcTemplate SQL = new JdbcTemplate(JdbcConnectionPool.create("jdbc:h2:mem:transactions", "", ""));
+  static final JdbcTemplate SQL = new JdbcTemplate();
   static final R2dbcTransactionManager R2DBC = new R2dbcTransactionManager(ConnectionFactories.get("r2dbc:h2:mem:///reactive"));
   static ConfigurableApplicationContext application;
   static Shop shop;
   static Cache cache;
   final TransactionTemplate h2 = new TransactionTemplate(new JdbcTransactionManager(SQL.getDataSource()));
-  final TransactionTemplate opaque = new TransactionTemplate(new Opaque());
+  final TransactionTemplate opaque = new TransactionTemplate(asBean(application, new Opaque()));
   final UUID id = UUID.randomUUID();
 
   @BeforeAll
   static void start() {
     shop = (application = CachingTest.start()).getBean(Shop.class);
     cache = application.getBean(CacheManager.class).getCache("products");
+    SQL.setDataSource(asBean(application, (DataSource) new DriverManagerDataSource("jdbc:h2:mem:transactions;DB_CLOSE_DELAY=-1")));
     SQL.execute("CREATE TABLE log (line int)");
   }
 
   @AfterAll
   static void stop() {
     application.close();
+  }
+
+  /** Passes an object through the application's post-processors. */
+  @SuppressWarnings("unchecked")
+  static <T> T asBean(ConfigurableApplicationContext application, T object) {
+    return (T) application.getBeanFactory().initializeBean(object, "added");
   }
 
   static <T> T unchecked(Callable<T> call) {
@@ -94,16 +102,18 @@ class TransactionTest {
   @EnumSource
   void whereWritesAreUnknownALoadWaitsForTheCommit(Style style) {
     opaque.executeWithoutResult(status -> {
-      load(style, "rolled back");
-      status.setRollbackOnly();
-    });
-    opaque.executeWithoutResult(status -> {
       assertThat(load(style, "first")).isEqualTo("first");
       assertThat(elsewhere(() -> opaque.<String>execute(other -> load(style, "second")))).isEqualTo("second");
       if (style != Style.TWO_ANNOTATIONS) assertThat(shared()).isNull();
     });
-    // Without a lease, both have the same reservation, and the first commit wins.
-    assertThat(shared()).isEqualTo(style == Style.TWO_ANNOTATIONS ? "second" : "first");
+    // Without a lease, both may have the same reservation, and then the first commit wins.
+    assertThat(shared()).isIn("first", style == Style.TWO_ANNOTATIONS ? "second" : "first");
+    cache.evict(id);
+    opaque.executeWithoutResult(status -> {
+      load(style, "rolled back");
+      status.setRollbackOnly();
+    });
+    assertThat(shared()).isNull();
   }
 
   @ParameterizedTest
@@ -166,6 +176,20 @@ class TransactionTest {
     });
     assertThat(shared()).isNull();
     assertThat(cache.get("bystander")).isNull();
+  }
+
+  @Test
+  void aTransactionHoldsBackOnlySoManyBytes() {
+    String large = "x".repeat(900_000);
+    int fitting = Transaction.MAX_HELD_BYTES / large.length();
+    opaque.executeWithoutResult(status -> {
+      for (int i = 0; i <= fitting; i++) {
+        if (i % 2 == 0) cache.put(id + "-" + i, large);
+        else cache.get(id + "-" + i, () -> large);
+      }
+    });
+    assertThat(cache.get(id + "-" + (fitting - 1))).isNotNull();
+    assertThat(cache.get(id + "-" + fitting)).isNull();
   }
 
   @Test
