@@ -19,6 +19,7 @@ if TYPE_CHECKING:
         Tls,
         TopicGap,
         TopicMessage,
+        declare_read_only_functions,
         recently_changed,
     )
 
@@ -36,6 +37,7 @@ __all__ = [
     "Tls",
     "TopicGap",
     "TopicMessage",
+    "declare_read_only_functions",
     "recently_changed",
 ]
 

@@ -48,6 +48,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Generic
 
 from cacheservice.client.batching.batch import Operation
+from cacheservice.client.loading.repeats import Repeats
+from cacheservice.client.loading.uncached import Count
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.keys import distinct
 '''
@@ -61,6 +63,8 @@ class SyncCommands(ABC, Generic[Value]):
     _values: Values[Value]
     _nearest: bool
     _telemetry: ClientTelemetry
+    _repeats: Repeats
+    _count_uncached: Count
 
     @abstractmethod
     def _perform(self, operation: Operation) -> Any: ...

@@ -21,6 +21,7 @@ from cacheservice.client.locks import Lock
 from cacheservice.client.near_cache.option import NearCache, NearCacheStats
 from cacheservice.client.scan import Scan, SyncScan
 from cacheservice.client.tenants import Tenants
+from cacheservice.client.transactions.functions import declare_read_only_functions
 from cacheservice.client.values.codecs import Codec, JsonCodec, MsgspecCodec, PickleCodec, ProtobufCodec
 from cacheservice.client.values.results import (
     EntryInfo,
@@ -89,6 +90,7 @@ __all__ = [
     "UnsortedSet",
     "ValueList",
     "Warmed",
+    "declare_read_only_functions",
     "recently_changed",
 ]
 

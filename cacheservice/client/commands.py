@@ -50,6 +50,8 @@ from cacheservice.client.collections.requests import name_of
 from cacheservice.client.flushing import describe, require_filters, send_flush
 from cacheservice.client.invalidations import CACHED_KEYS, FailedInvalidations, Invalidation
 from cacheservice.client.loading.load import ENCLOSING, in_loader
+from cacheservice.client.loading.repeats import Repeats
+from cacheservice.client.loading.uncached import Count, count_oversized
 from cacheservice.client.near_cache.copies import ABSENT
 from cacheservice.client.near_cache.reads import NearReads
 from cacheservice.client.telemetry import ClientTelemetry
@@ -126,6 +128,8 @@ class Commands(ABC, Generic[Value]):
     """None until the option or a namespace asks for copies."""
     _pops: Pops
     _failed_invalidations: FailedInvalidations
+    _repeats: Repeats
+    _count_uncached: Count
     _opened: Operations | None
     """The result of `_router`, for the most frequent commands; None if they have to call it."""
     _was_partial = False
@@ -263,9 +267,14 @@ class Commands(ABC, Generic[Value]):
         time. The value may still have been written to some nodes.
         """
         data = self._values.encode(checked_key(key), value)
-        written: SetResult = await self._perform(
-            set_operation(key, data, ttl, stale, if_absent, if_present, if_version, tags, min_replicas)
-        )
+        try:
+            written: SetResult = await self._perform(
+                set_operation(key, data, ttl, stale, if_absent, if_present, if_version, tags, min_replicas)
+            )
+        except CacheServiceError as error:
+            if not (if_absent or if_present or if_version):
+                count_oversized(self._count_uncached, {key: error})
+            raise
         return written
 
     async def delete(self, key: str, *, if_version: int | None = None) -> bool:
@@ -273,9 +282,10 @@ class Commands(ABC, Generic[Value]):
 
         With `if_version` (from `set` or `lookup`, at least 1), an entry of another version stays.
         """
-        deleted: bool = await self._perform(
-            Delete(key) if if_version is None else DeleteIfVersion(key, if_version)
-        )
+        operation = Delete(key) if if_version is None else DeleteIfVersion(key, if_version)
+        if if_version is None:
+            self._repeats.of_keys((key,))
+        deleted: bool = await self._perform(operation)
         return deleted
 
     async def touch(self, key: str, ttl: Duration) -> bool:
@@ -405,6 +415,7 @@ class Commands(ABC, Generic[Value]):
             written = await self._command(
                 lambda cache: cache._write_many(keys, data, ttl_ms, errors, with_results=return_errors)
             )
+            count_oversized(self._count_uncached, errors)
             return _joined([*written, errors]) if return_errors else _raise_first(errors)
 
     @overload
@@ -423,6 +434,7 @@ class Commands(ABC, Generic[Value]):
             errors: ErrorsByKey = {}
             unique_keys = valid_keys(keys, errors) if return_errors else checked_keys(keys)
             span.set_key_count(len(unique_keys) + len(errors))
+            self._repeats.of_keys(unique_keys)
             router = self._router()
             deadlines = router.deadlines()
             chunks: list[Chunk] = [
@@ -474,6 +486,7 @@ class Commands(ABC, Generic[Value]):
             tags = [checked_text("tag", each) for each in (tag, *more)]
             request = pb.InvalidateTagRequest(tags=tags) if more else pb.InvalidateTagRequest(tag=tags[0])
             request.over_seconds = checked_seconds("over", over)
+            self._repeats.of_tags(tags, request.over_seconds)
             return await self._invalidate(
                 lambda node, timeout, metadata: node.cache.InvalidateTag(
                     request, timeout=timeout, metadata=metadata
@@ -490,6 +503,7 @@ class Commands(ABC, Generic[Value]):
         with self._telemetry.span("invalidate_prefix"):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
             request.over_seconds = checked_seconds("over", over)
+            self._repeats.of_prefix(request.prefix, request.over_seconds)
 
             async def invalidate(node: NodeStubs, timeout: float, metadata: Metadata) -> Any:
                 if has_filter(request.prefix):

@@ -237,12 +237,20 @@ def shorten(text: str, max_bytes: int = MAX_SPELLED_BYTES) -> str:
     return f"{truncate(text, longest)}#{_digest(data)}"
 
 
+_THROWAWAY = "#throwaway-"
+
+
 def throwaway_key(key: str) -> str:
     """Returns a key for a load whose value nobody may share, but that needs a permit.
 
     It begins like `key`, so it has the same origin and is within the same rights.
     """
-    return shorten(f"{key}#{uuid4().hex}", MAX_KEY_BYTES)
+    return shorten(f"{key}{_THROWAWAY}{uuid4().hex}", MAX_KEY_BYTES)
+
+
+def original_key(key: str) -> str:
+    """Returns the key for which a `throwaway_key` stands, unless that was shortened; any other as it is."""
+    return key.rpartition(_THROWAWAY)[0] or key
 
 
 def bounded_tag(tag: str) -> str:

@@ -8,6 +8,7 @@ near cache have no span. The metrics are:
 - `cacheservice.client.near_cache.hits`: hits of the near cache.
 - `cacheservice.client.near_cache.size`: the bytes that its copies take.
 - `cacheservice.client.loader.duration`: the duration of loaders, by `cacheservice.load.result`.
+- `cacheservice.client.uncached`: calls that cached nothing, by `cacheservice.namespace` and `.reason`.
 - `cacheservice.client.unanswered`: operations that a node did not respond to.
 - `cacheservice.client.invalidation.repeats`: repeated invalidations; while they fail, writes wait.
 - `cacheservice.client.operations.active`: calls in flight.
@@ -93,6 +94,11 @@ class ClientTelemetry:
         """Adds one key with this outcome to the metric of reads, without creating a span."""
         if self._recorder is not None:
             self._recorder.reads[outcome].add(1)
+
+    def count_uncached(self, namespace: str, reason: str) -> None:
+        if self._recorder is not None:
+            labels = ("cacheservice.namespace", namespace), ("cacheservice.reason", reason)
+            self._recorder.instruments.uncached.of((*self._recorder.server, *labels)).add(1)
 
     def count_near_hit(self) -> None:
         if self._recorder is not None:

@@ -10,11 +10,13 @@ import builtins
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import replace
+from itertools import filterfalse
 from typing import Any, NoReturn
 
 from cacheservice.client.collections.for_tenants import TenantCollection
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.tenant_write_behind import TenantWriteBehind, batches
+from cacheservice.client.loading.uncached import WITHOUT_TENANT, Reason, bypass
 from cacheservice.client.spelling import throwaway_key
 from cacheservice.client.tenants import Scope, Tenants, caller_key, caller_tag, unmarked
 from cacheservice.client.values.arguments import check_iterable, check_mapping, checked_text, checked_texts
@@ -37,8 +39,8 @@ class TenantView:
         """Converts the result of one of the client's methods."""
         raise NotImplementedError
 
-    def _ready(self, value: Any) -> Any:
-        """Returns the value as one of the client's methods would."""
+    def _without_tenant(self, keys: Iterable[str], read: Callable[[], Any] | None = None) -> Any:
+        """Counts reads of the keys as uncached, and makes the client's call `read`, if there is one."""
         raise NotImplementedError
 
     def _host(self) -> Any:
@@ -63,11 +65,15 @@ class TenantView:
 
     def get(self, key: str, default: Any = None, **options: Any) -> Any:
         scope = self.tenants.scope()
-        return self.plain.get(scope.key(key), default, **options) if scope.has(key) else self._ready(default)
+        if not scope.has(key):
+            return self._then(self._without_tenant([key]), lambda _: default)
+        return self.plain.get(scope.key(key), default, **options)
 
     def lookup(self, key: str, **options: Any) -> Any:
         scope = self.tenants.scope()
-        return self.plain.lookup(scope.key(key) if scope.has(key) else throwaway_key(key), **options)
+        if not scope.has(key):
+            return self._without_tenant([key], lambda: self.plain.lookup(throwaway_key(key), **options))
+        return self.plain.lookup(scope.key(key), **options)
 
     def set(self, key: str, value: Any, ttl: Any = None, *, tags: Iterable[str] = (), **options: Any) -> Any:
         scope = self.tenants.scope()
@@ -92,8 +98,13 @@ class TenantView:
 
     def get_many(self, keys: Iterable[str], **options: Any) -> Any:
         scope = self.tenants.scope()
-        stored = [scope.key(key) for key in distinct(keys) if scope.has(key)]
-        return self._then(self.plain.get_many(stored, **options), _by_caller_key)
+        wanted = distinct(keys)
+        stored = [scope.key(key) for key in wanted if scope.has(key)]
+
+        def read() -> Any:
+            return self._then(self.plain.get_many(stored, **options), _by_caller_key)
+
+        return read() if scope.mark else self._without_tenant(filterfalse(scope.has, wanted), read)
 
     def set_many(self, values: Mapping[str, Any], ttl: Any = None, **options: Any) -> Any:
         check_mapping("values", values, "keys to values")
@@ -146,7 +157,7 @@ class TenantView:
         if scope.has(key):
             stored, options["tags"] = scope.key(key), scope.tags(tags, key)
         else:
-            stored, options["cache_if"] = throwaway_key(key), _never
+            stored, options["cache_if"] = throwaway_key(key), WITHOUT_TENANT
         return self.plain.get_or_load(stored, lambda _: loader(key), **options)
 
     def get_or_load_many(
@@ -157,7 +168,7 @@ class TenantView:
         if all(map(scope.has, wanted)):
             spell, options["tags"] = scope.key, scope.tags(tags, *wanted)
         else:
-            spell, options["cache_if"] = throwaway_key, _never
+            spell, options["cache_if"] = throwaway_key, WITHOUT_TENANT
         names = {spell(key): key for key in wanted}
 
         def load(stored: builtins.list[str]) -> Any:
@@ -231,18 +242,14 @@ class TenantView:
             )  # A sorted set's `entries` must use `get_many`: nodes know no tenants.
             return type(sample)(host, stored, *arguments)
 
-        return TenantCollection(sample, self.tenants, handle)
+        return TenantCollection(sample, self.tenants, handle, self._without_tenant)
 
 
 def stored_load(scope: Scope, key: str, options: CachingOptions) -> tuple[str, CachingOptions]:
     """Returns the key and options of a load. Without a tenant, it takes a permit and shares nothing."""
     if not scope.has(key):
-        return throwaway_key(key), replace(options, tags=(), cache_if=_never)
+        return bypass(key, options, Reason.NO_TENANT)
     return scope.key(key), replace(options, tags=scope.tags(options.tags, key)) if options.tags else options
-
-
-def _never(_value: object) -> bool:
-    return False
 
 
 def _by_caller_key(results: Any) -> Any:

@@ -16,8 +16,9 @@ from typing import Final
 
 from mypy_extensions import i64
 
+from cacheservice.store.bounds import TAG_LOOKUPS_PER_STEP
 from cacheservice.store.segment import HASH_BITS
-from cacheservice.store.store import TAG_LOOKUPS_PER_STEP, Store
+from cacheservice.store.store import Store
 
 _STRIPES: Final = 32
 _PLACES: Final = 1 << 17

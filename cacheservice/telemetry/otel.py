@@ -184,6 +184,13 @@ class Telemetry:
             unit="{key}",
             description="Keys read, by outcome.",
         )
+        self.uncached = Tally()
+        meter.create_observable_counter(
+            "cacheservice.client.uncached",
+            [self.uncached.observe],
+            unit="{call}",
+            description="Calls that ran without the cache, or whose results were not stored, by reason.",
+        )
         self.near_hits = Tally()
         meter.create_observable_counter(
             "cacheservice.client.near_cache.hits",

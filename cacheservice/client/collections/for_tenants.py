@@ -23,7 +23,15 @@ class TenantCollection:
 
     __contains__ = None
 
-    def __init__(self, sample: Any, tenants: Tenants | Scope, handle: Callable[[Scope, str], Any]) -> None:
+    def __init__(
+        self,
+        sample: Any,
+        tenants: Tenants | Scope,
+        handle: Callable[[Scope, str], Any],
+        without_tenant: Callable[[list[str], Callable[[], Any]], Any],
+    ) -> None:
+        """`without_tenant` is the view's method that counts a read as uncached."""
+        self._without_tenant = without_tenant
         self.key: str = sample.key
         self._kind, self._tenants, self._handle = type(sample), tenants, handle
 
@@ -54,4 +62,9 @@ class TenantCollection:
                 options |= {"ttl": _THROWAWAY_SECONDS, "tags": ()}
         if "tags" in options:
             options["tags"] = scope.tags(options["tags"], self.key)
-        return getattr(handle, method)(*arguments, **options)
+        call = partial(getattr(handle, method), *arguments, **options)
+        return (
+            call()
+            if scope.has(self.key) or method.startswith("_")
+            else self._without_tenant([self.key], call)
+        )

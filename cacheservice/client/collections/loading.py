@@ -14,6 +14,7 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import AnswerTooLarge, CacheServiceError, CollectionTooLarge, WrongKind
 from cacheservice.limits import MAX_BATCH
 from cacheservice.v1 import collections_pb2
+from cacheservice.wire.ages import with_age
 
 _EXISTING = LeasedRead(EXISTS, is_servable=True)
 
@@ -49,7 +50,7 @@ class CollectionBackend(ValueBackend):
         options = request.options
         options.ttl_seconds = fill.options.ttl_ms / 1_000
         options.tags.extend(fill.options.tags)
-        options.lease_token = fill.token
+        options.lease_token = with_age(fill.token, fill.age_ms)
         return RpcOperation(fill.key, request, len(fill.data))
 
     def _outcome(self, response: Any) -> FillOutcome:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -11,20 +12,28 @@ from cacheservice.client.batching.batch import NO_VALUE, LeasedRead, Operation, 
 from cacheservice.client.batching.operations import RpcOperation, StoreLoaded
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions, Completion
+from cacheservice.client.transactions.transaction import Awaiter
 from cacheservice.client.values.values import Values
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, Overloaded
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cluster_pb2 import DescribeRequest, Topology
+from cacheservice.wire.ages import MAX_AGE_MS, with_age
 from cacheservice.wire.flat import write_fill
 
 _log = logging.getLogger(__name__)
 
 _ABSENT = driver_pb2.SetRequest(absent=True).SerializeToString()
+_UNCOUNTED_TICKET = 1
+"""A read with a ticket is not counted as a miss, and no node gives this one."""
 
 T = TypeVar("T")
 CallPrimary = Callable[[Callable[[NodeStubs, float], Awaitable[Any]], str, float], Awaitable[Any]]
 """The type of `LoadHost.call_primary`."""
+Job = Callable[[Any], Coroutine[Any, Any, object]]
+"""A piece of work for later. Its argument is the `LoadHost` of the client that runs it."""
+Runner = Callable[[Job, Awaiter | None], None]
+"""Runs a job to its end in a framework's hook, which is not async, but may have an Awaiter."""
 
 
 class LoadHost(Protocol):
@@ -55,6 +64,12 @@ class LoadHost(Protocol):
     ) -> Awaitable[Any]:
         """Makes an idempotent unary call, preferably to the key's primary."""
 
+    def scan_page(self, request: pb.ScanRequest) -> Awaitable[driver_pb2.ScanResponse]:
+        """Is the client's `scan_page`."""
+
+    def runner(self) -> Runner:
+        """Returns a Runner that keeps the client alive, and works even after it was closed."""
+
     def within(self, patience: float, work: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Runs `work`, which reads or executes operations. Raises TimeoutError after `patience` seconds.
 
@@ -80,6 +95,12 @@ class Fill(NamedTuple):
     """The encoded result; None if the origin has no such value."""
     options: CachingOptions
     load_seconds: float
+    age_ms: int = 0
+    """How long before the token arrived it may have been read."""
+
+
+def age_ms(seconds: float) -> int:
+    return math.ceil(min(max(0.0, seconds) * 1_000, MAX_AGE_MS))
 
 
 class FillOutcome(Enum):
@@ -147,6 +168,13 @@ class ValueBackend:
         found = await self.host.execute_many([RpcOperation(each.key, each) for each in requests])
         return list(map(self._polled, found))
 
+    async def watch(self, keys: Sequence[str]) -> list[LeasedRead | CacheServiceError]:
+        """Asks for a lease that holds nobody up, and needs no permit, for each key without a fresh entry."""
+        lease = driver_pb2.LeaseOptions(watches=True, unbraked=True, joins_query=True)
+        reads = [driver_pb2.GetRequest(key=key, lease=lease, ticket=_UNCOUNTED_TICKET) for key in keys]
+        found = await self.host.execute_many([RpcOperation(each.key, each) for each in reads])
+        return list(map(self._polled, found))
+
     def _polled(self, response: driver_pb2.GetResponse | CacheServiceError) -> LeasedRead | CacheServiceError:
         return response if isinstance(response, CacheServiceError) else LeasedRead.of(response)
 
@@ -158,7 +186,8 @@ class ValueBackend:
         return [each if isinstance(each, CacheServiceError) else self._outcome(each) for each in results]
 
     def _operation(self, fill: Fill) -> Operation:
-        key, token, data, options, seconds = fill
+        key, token, data, options, seconds, age = fill
+        token = with_age(token, age)
         if data is None:
             rest = write_fill(options.absent_ttl_ms, 0, 0.0, options.tags, token, 0)
             return StoreLoaded(key, b"", rest + _ABSENT)

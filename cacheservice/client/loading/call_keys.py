@@ -33,6 +33,7 @@ from cacheservice.client.loading.parameters import (
     parameter_type,
     signature_of,
 )
+from cacheservice.client.loading.uncached import Reason
 from cacheservice.client.message_fields import fields_on, is_scalar, spell_field
 from cacheservice.client.spelling import (
     SCALARS,
@@ -119,16 +120,18 @@ class CallKeys:
         return vars(self) | {"_declared": self._declared}
 
     def register(self) -> None:
-        """Makes the template and the function's closure known to the process, for `may_share`."""
+        """Makes the template and the function's closure known to the process, for `conflict`."""
         if isinstance(self._key, _Template):
             TEMPLATES.register(self._key.pattern)
             self._closure = Closure(self.function, self._key.text, self._ignored)
 
-    def may_share(self, call: Call) -> bool:
-        """Whether the call's key is its own, as far as this process can tell."""
+    def conflict(self, call: Call) -> Reason | None:
+        """Returns why the call's key is not its own, as far as this process can tell; otherwise None."""
         if self._closure is None or not isinstance(self._key, _Template):
-            return True
-        return self._closure.is_like_first() and not TEMPLATES.is_taken(call.whole_key, self._key.pattern)
+            return None
+        if not self._closure.is_like_first():
+            return Reason.CLOSURE
+        return Reason.OTHER_TEMPLATE if TEMPLATES.is_taken(call.whole_key, self._key.pattern) else None
 
     def key(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> str:
         return self.call(arguments, keywords).key

@@ -109,6 +109,10 @@ def enclosed_names(function: Callable[..., Any]) -> set[str]:
     return {name for name, _ in _variables(function)}
 
 
+def enclosed_values(function: Callable[..., Any]) -> Iterator[Any]:
+    return (value for _, value in _variables(function))
+
+
 def _first_copy(identity: bytes) -> _First:
     first = FIRST_COPIES.setdefault(identity, _First({}, set()))
     with suppress(KeyError):  # Another thread has removed it.

@@ -14,7 +14,8 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, cast, get_args, g
 from cacheservice.client.loading.call_keys import CallKeys
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.parameters import globals_of, signature_of
-from cacheservice.client.spelling import throwaway_key
+from cacheservice.client.loading.uncached import bypass
+from cacheservice.client.transactions import follow_django
 from cacheservice.client.values.codecs import Codec
 from cacheservice.client.values.typed import allows_none, codec_for_result, follows_annotations, has_type
 from cacheservice.client.values.values import Values
@@ -68,6 +69,7 @@ def cached(
         _refuse_grpc_handler(function)
     keys = CallKeys(function, key, tags, ignore)
     keys.register()
+    follow_django()
     call = _through_cache(function, keys, options, read, remove)
     if _is_in_class(function):
         return cast("Cached[Arguments, T, Removed]", CachedMethod.of(call))
@@ -262,8 +264,8 @@ def _through_cache(
         call = keys.call(arguments, keywords)
         # dill cannot pickle a closure that has a recursive function in a cell.
         load = functools.partial(keys.function, *call.arguments, **call.keywords)
-        if not keys.may_share(call):  # It still needs a permit, and its result gets the declared type.
-            return read(throwaway_key(call.key), replace(options, cache_if=lambda _: False), load)
+        if reason := keys.conflict(call):  # It still needs a permit, and its result gets the declared type.
+            return read(*bypass(call.key, options, reason), load)
         tags = keys.tags(call)
         return read(call.key, replace(options, tags=tags) if tags else options, load)
 

@@ -10,10 +10,10 @@ import asyncio
 import math
 import os
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from typing import Any
 
-from cacheservice.client.loading.backend import LoadHost, ValueBackend
+from cacheservice.client.loading.backend import Job, LoadHost, ValueBackend
 from cacheservice.client.loading.load import FIRST_RENEWAL_SECONDS, Flight, consume_exception
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import Overloaded
@@ -35,9 +35,8 @@ CLOSE_SECONDS = 0.5
 """How long `close` waits for unwanted leases to be released. The rest are left to expire."""
 MAX_UNWANTED = 100_000
 """Maximum number of leases that wait to be released. Beyond it the oldest ones are left to expire."""
-
-Job = Callable[[Any], Coroutine[Any, Any, object]]
-"""A piece of background work. Its argument is the `LoadHost` of the client whose event loop runs it."""
+MAX_REPORTS = 1_000
+"""Maximum number of reports of uncached calls that wait. Further calls are only counted in this process."""
 
 
 class Upkeep:
@@ -53,6 +52,8 @@ class Upkeep:
         """Each job with the time at which it starts, under a name by which it can be withdrawn."""
         self.unwanted: deque[pb.ReleaseLeaseRequest] = deque(maxlen=MAX_UNWANTED)
         """The requests to release leases that no caller uses any more."""
+        self.reports: dict[tuple[str, int], int] = {}
+        """The uncached calls that no node knows of yet, by key and reason."""
         self.must_not_linger = False
         """Whether a SyncClient must end its background thread after the call, because uWSGI may fork next."""
         self.used_at = -math.inf
@@ -70,7 +71,7 @@ class Upkeep:
 
     @property
     def has_work(self) -> bool:
-        return bool(self.leased or self.jobs)
+        return bool(self.leased or self.jobs or self.reports)
 
     @property
     def is_active(self) -> bool:
@@ -96,6 +97,21 @@ class Upkeep:
         self.jobs[name] = now + seconds, job
         if now + seconds < self.runs_at or self.lacks_thread:
             self.wake(host)
+
+    def report(self, key: str, reason: int, host: LoadHost) -> None:
+        """Has an uncached call reported with the next periodic check."""
+        self.detect_fork()
+        self.used_at, name = real_time(), (key, reason)
+        if name in self.reports or len(self.reports) < MAX_REPORTS:
+            self.reports[name] = self.reports.get(name, 0) + 1
+        if not self.is_active:
+            self.wake(host)
+
+    def take_reports(self) -> None:
+        """Turns the reports into releases, unless some of those are still waiting."""
+        for name in [] if self.unwanted else list(self.reports.copy()):
+            report = pb.UncachedReport(reason=name[1], calls=self.reports.pop(name, 1))  # type: ignore[arg-type]
+            self.unwanted.append(pb.ReleaseLeaseRequest(key=name[0], uncached=report))
 
     def wake(self, host: LoadHost) -> None:
         """Asks the client's event loop to do the pending work now."""
@@ -180,6 +196,7 @@ class UpkeepRunner:
         return task
 
     def _start_releasing(self) -> None:
+        self._upkeep.take_reports()
         if self._upkeep.unwanted and (self._releasing is None or self._releasing.done()):
             self._releasing = self._spawn(self._release_unwanted())
 

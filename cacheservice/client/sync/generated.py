@@ -66,6 +66,8 @@ from cacheservice.client.commands import (
 )
 from cacheservice.client.host import Pop
 from cacheservice.client.loading.load import in_loader
+from cacheservice.client.loading.repeats import Repeats
+from cacheservice.client.loading.uncached import Count, count_oversized
 from cacheservice.client.telemetry import ClientTelemetry
 from cacheservice.client.values.arguments import (
     Duration,
@@ -110,6 +112,8 @@ class SyncCommands(ABC, Generic[Value]):
     _values: Values[Value]
     _nearest: bool
     _telemetry: ClientTelemetry
+    _repeats: Repeats
+    _count_uncached: Count
 
     @abstractmethod
     def _perform(self, operation: Operation) -> Any: ...
@@ -169,9 +173,14 @@ class SyncCommands(ABC, Generic[Value]):
         time. The value may still have been written to some nodes.
         """
         data = self._values.encode(checked_key(key), value)
-        written: SetResult = self._perform(
-            set_operation(key, data, ttl, stale, if_absent, if_present, if_version, tags, min_replicas)
-        )
+        try:
+            written: SetResult = self._perform(
+                set_operation(key, data, ttl, stale, if_absent, if_present, if_version, tags, min_replicas)
+            )
+        except CacheServiceError as error:
+            if not (if_absent or if_present or if_version):
+                count_oversized(self._count_uncached, {key: error})
+            raise
         return written
 
     def delete(self, key: str, *, if_version: int | None = None) -> bool:
@@ -179,7 +188,10 @@ class SyncCommands(ABC, Generic[Value]):
 
         With `if_version` (from `set` or `lookup`, at least 1), an entry of another version stays.
         """
-        deleted: bool = self._perform(Delete(key) if if_version is None else DeleteIfVersion(key, if_version))
+        operation = Delete(key) if if_version is None else DeleteIfVersion(key, if_version)
+        if if_version is None:
+            self._repeats.of_keys((key,))
+        deleted: bool = self._perform(operation)
         return deleted
 
     def touch(self, key: str, ttl: Duration) -> bool:
@@ -309,6 +321,7 @@ class SyncCommands(ABC, Generic[Value]):
             written = self._command(
                 lambda cache: cache._write_many(keys, data, ttl_ms, errors, with_results=return_errors)
             )
+            count_oversized(self._count_uncached, errors)
             return _joined([*written, errors]) if return_errors else _raise_first(errors)
 
     @overload

@@ -11,7 +11,8 @@ from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar
 from weakref import ref
 
-from cacheservice.client.loading.upkeep import Job, Upkeep
+from cacheservice.client.loading.backend import Job
+from cacheservice.client.loading.upkeep import Upkeep
 from cacheservice.client.locks import PROCESS_ENDS, RELEASE_PAUSE_SECONDS, BaseLock, Claim, repeated_releases
 from cacheservice.client.sync.forking import refuse_if_finalizing
 from cacheservice.client.values.arguments import Duration

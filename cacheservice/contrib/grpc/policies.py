@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from cacheservice.client.key_templates import TEMPLATES
+from cacheservice.client.loading.uncached import Reason
 from cacheservice.client.message_fields import fields_on
 from cacheservice.client.spelling import bounded
 from cacheservice.contrib.grpc.bypass import Condition
@@ -31,6 +32,14 @@ MAX_DIGESTED_BYTES: Final = 64 * 1024
 _HEADER: Final = re.compile(r"[0-9a-z_.-]+")
 _TIMES: Final = ("ttl_seconds", "stale_seconds", "stale_if_error_seconds", "not_found_ttl_seconds")
 _MIN_SECONDS: Final = 0.001
+
+
+class Bypass(NamedTuple):
+    """Why a call runs without the cache, and the key under which that is reported."""
+
+    key: str
+    reason: Reason
+    detail: str = ""
 
 
 class CachedMethod:
@@ -88,23 +97,32 @@ class CachedMethod:
                 " each its own literal text, or add {*}"
             )
 
-    def key(self, request: Message, metadata: Metadata, context: Any) -> str | None:
-        """Returns the key of a call's response, or None if the call must bypass the cache.
+    def key(self, request: Message, metadata: Metadata, context: Any) -> str | Bypass:
+        """Returns the key of a call's response, or why the call must bypass the cache.
 
         `metadata` is that of the call details which the interceptor was given.
         """
         if self._bypass and any(each.holds(request) for each in self._bypass):
-            return None
+            return self._bypassing(request, Reason.DECLINED)
         if self.template.has_digest:
             headers = varying(self._vary, metadata, context) if self._vary else []
             if headers is None or request.ByteSize() > MAX_DIGESTED_BYTES:
-                return None
+                return self._bypassing(
+                    request, Reason.CLOSURE, "a vary header is missing, or the request is large"
+                )
             whole = digest(self.descriptor.full_name, request, self._ignored, headers)
             return bounded(self.template.render(request, whole))
         key = self.template.render(request)
-        if _has_unknown_fields(request, self._ignored) or TEMPLATES.is_taken(key, self.template.pattern):
-            return None
+        if _has_unknown_fields(request, self._ignored):
+            return self._bypassing(
+                request, Reason.CLOSURE, "the request has fields that the server does not know"
+            )
+        if TEMPLATES.is_taken(key, self.template.pattern):
+            return self._bypassing(request, Reason.OTHER_TEMPLATE)
         return bounded(key)
+
+    def _bypassing(self, request: Message, reason: Reason, detail: str = "") -> Bypass:
+        return Bypass(bounded(self.template.render(request)), reason, detail)
 
     def tags(self, request: Message) -> tuple[str, ...]:
         return tuple(dict.fromkeys([each.render(request) for each in self._tags])) if self._tags else ()

@@ -23,8 +23,8 @@ from cacheservice.client.client import ClientHost
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.loading.error_kinds import raised_grpc_code
 from cacheservice.client.loading.read_through import ReadThrough, load_options
+from cacheservice.client.loading.uncached import Reason, bypass
 from cacheservice.client.loading.waiting import LoadCall
-from cacheservice.client.spelling import throwaway_key
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.tenant_view import stored_load
 from cacheservice.client.tenants import Scope
@@ -33,7 +33,7 @@ from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.contrib.grpc import metrics
 from cacheservice.contrib.grpc.handlers import AsyncContext, BlockingContext, HandlerStatus, Reply, time_left
 from cacheservice.contrib.grpc.headers import Metadata
-from cacheservice.contrib.grpc.policies import CachedMethod, InvalidatingMethod, Invalidation
+from cacheservice.contrib.grpc.policies import Bypass, CachedMethod, InvalidatingMethod, Invalidation
 from cacheservice.contrib.grpc.shapes import ResponseCodec
 from cacheservice.contrib.refusals import retry_after
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, LoadFailed
@@ -103,9 +103,13 @@ class Reads:
         """Returns what the call ends with, and the header that says where that is from."""
         key = self._method.key(request, metadata, context)
         found = (
-            None if key is None else await self._through_cache(loading, run, key, metadata, request, context)
+            key
+            if isinstance(key, Bypass)
+            else await self._through_cache(loading, run, key, metadata, request, context)
         )
-        reply, outcome = found or (await run.execute(), "bypass")
+        reply, outcome = (await run.execute(), "bypass") if isinstance(found, Bypass) else found
+        if isinstance(found, Bypass) and reply.is_ok:
+            loading.count_uncached(*found)
         if not reply.has_status and (seconds := retry_after(reply.error)):
             reply, outcome = _refusal(seconds), "refused"
         self._counts[outcome].add(1)
@@ -117,21 +121,22 @@ class Reads:
 
     async def _through_cache(
         self, loading: ReadThrough, run: Run, key: str, metadata: Metadata, request: Any, context: Any
-    ) -> tuple[Reply, str] | None:
-        """Returns None if the cache refuses to be used."""
+    ) -> tuple[Reply, str] | Bypass:
         options, left = self._options, partial(time_left, context)
         if tags := self._method.tags(request):
             options = replace(options, tags=tags)
         if self._scope_of is not None:
             try:
                 if not (scope := self._scope_of(metadata, context)).has(key):
-                    return None
+                    return Bypass(key, Reason.NO_TENANT)
                 key, options = stored_load(scope, key, options)
             except InvalidArgument as error:
                 self._warn(error)
-                return None
+                return Bypass(
+                    key, Reason.NO_TENANT if error.metadata.get("field") == "tenant" else Reason.UNSTORABLE
+                )
         if self._pending.covers(key, options.tags):
-            key, options = throwaway_key(key), replace(options, cache_if=lambda _: False)
+            key, options = bypass(key, options, None)
         try:
             response = await loading.get_one(
                 key,
@@ -155,7 +160,7 @@ class Reads:
             if not isinstance(error, CacheServiceError):
                 raise
             self._warn(error)
-            return None
+            return Bypass(key, Reason.UNSTORABLE, error.message)
         if run.reply is not None and self._is_cacheable(run.reply):
             return run.reply, "miss"
         outcome = "hit" if run.reply is None else "stale"

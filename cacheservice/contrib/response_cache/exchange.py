@@ -23,6 +23,7 @@ from starlette.types import Message, Scope, Send
 
 from cacheservice.client.loading.error_kinds import ANSWER, ErrorKind, error_kind
 from cacheservice.client.loading.load import CachingOptions, Load
+from cacheservice.client.loading.uncached import CacheIf, Reason
 from cacheservice.client.tenant_view import stored_load
 from cacheservice.contrib.response_cache.inputs import CLIENT, Inputs
 from cacheservice.contrib.response_cache.policy import (
@@ -48,7 +49,8 @@ _log = logging.getLogger(__name__)
 _PASS: Final = b""
 """Cached in place of a response that cannot be shared, so that requests do not wait for each other
 (Varnish's hit-for-pass)."""
-_PASS_OPTIONS: Final = CachingOptions(ttl_ms=10_000)
+_PASS_OPTIONS: Final = CachingOptions(ttl_ms=10_000, cache_if=CacheIf(None))
+_PERMIT_OPTIONS: Final = replace(_PASS_OPTIONS, ttl_ms=1)
 _MAX_BODY_BYTES: Final = 7_000_000
 """Maximum size of a cached body. Nodes take 8 MiB, unless they are configured otherwise."""
 _NOT_IN_VARY: Final = frozenset((b"host", b"content-length"))
@@ -77,6 +79,8 @@ class _Lookup:
     """The response on which FastAPI lets dependencies and the endpoint set headers."""
     dependency_headers: Headers
     """The response headers that dependencies had set before the endpoint was called."""
+    key: str = ""
+    """Without the tenant."""
     load: Load | None = None
     """The lease, while this request makes the response for which others wait."""
     permit: Load | None = None
@@ -172,6 +176,7 @@ class Exchange:
         lookup = self._begin(policy, arguments, dependencies, (self._arrived, RequestSnapshot.of(self.scope)))
         if isinstance(lookup, str):
             self._status = _with_detail("fwd=bypass", lookup)
+            policy.cache.count_uncached(policy.key(self.scope["path"], "", ()), Reason.CLOSURE, lookup)
             return await endpoint()
         self._status = "fwd=miss"
         self._lookup = lookup
@@ -183,7 +188,7 @@ class Exchange:
         try:
             result = await endpoint()
             if lookup.permit is not None:
-                await policy.cache.fill(lookup.permit, _PASS, CachingOptions(ttl_ms=1))
+                await policy.cache.fill(lookup.permit, _PASS, _PERMIT_OPTIONS)
         except Exception as error:
             lookup.error = error
             raise
@@ -238,15 +243,17 @@ class Exchange:
     async def _find(self, lookup: _Lookup) -> bool:
         """Gets the cached response or the lease. Waits while another request makes the response."""
         policy = lookup.policy
-        key = policy.key(self.scope["path"], lookup.endpoint, lookup.requests)
+        key = lookup.key = policy.key(self.scope["path"], lookup.endpoint, lookup.requests)
         try:
             if policy.tenants is not None:
                 if not (scope := policy.tenants.scope()).has(key):
+                    policy.cache.count_uncached(key, Reason.NO_TENANT)
                     return await self._pass(lookup, key, "the request has no tenant")
                 try:
                     key, lookup.options = stored_load(scope, key, lookup.options)
                 except InvalidArgument as error:
                     warn_once(f"responses of {lookup.endpoint} are not cached: it is shared, unlike its tags")
+                    policy.cache.count_uncached(key, Reason.UNSTORABLE, error.message)
                     return await self._pass(lookup, key, f"its {error.metadata['field']} cannot be shared")
             if policy.cache.failed_writes.covers(key, lookup.options.tags):
                 return await self._pass(lookup, key, "an invalidation has not reached the cache yet")
@@ -332,7 +339,8 @@ class Exchange:
                     await self._stale(lookup, failure, kind, f"fwd=stale; fwd-status={sent.status}") or sent
                 )
         if sent.status != 200 or isinstance(own, str):
-            await self._discard(lookup, own if isinstance(own, str) else f"the status is {sent.status}")
+            reason = own if isinstance(own, str) else f"the status is {sent.status}"
+            await self._discard(lookup, reason, is_error=sent.status != 200)
             return sent
         lookup.response = own
         return sent
@@ -401,8 +409,10 @@ class Exchange:
         )
         return _cached(lookup, stale) if stale is not None and self._use(lookup, stale, status) else None
 
-    async def _discard(self, lookup: _Lookup, reason: str) -> None:
+    async def _discard(self, lookup: _Lookup, reason: str, *, is_error: bool = False) -> None:
         """Marks the response as uncacheable, so that waiting requests call the route themselves."""
+        if not is_error:
+            lookup.policy.cache.count_uncached(lookup.key, Reason.UNSTORABLE, reason)
         load, lookup.load, lookup.response = lookup.load, None, None
         self._status = _with_detail("fwd=miss", reason)
         if load is not None:

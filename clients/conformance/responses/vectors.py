@@ -193,6 +193,7 @@ def _story(policies: dict[str, Policy], requests: list[Any], users: list[Headers
             if isinstance(method, CachedMethod):
                 context = SimpleNamespace(invocation_metadata=headers.copy)
                 key, tags = method.key(request, headers, context), list(method.tags(request))
+                key = key if isinstance(key, str) else None
                 keys = [] if key is None else [key]
             else:
                 keys, tags = method.invalidation(request)

@@ -46,7 +46,8 @@ def test_the_package_exports_the_names_of_the_client() -> None:
         "ProtobufCodec",
         "PydanticCodec",
     ]
-    names += ["SyncClient", "Tenants", "Tls", "TopicGap", "TopicMessage", "recently_changed"]
+    names += ["SyncClient", "Tenants", "Tls", "TopicGap", "TopicMessage"]
+    names += ["declare_read_only_functions", "recently_changed"]
     assert cacheservice.__all__ == names
     for name in names:
         assert getattr(cacheservice, name) is getattr(client, name)

@@ -155,7 +155,7 @@ def test_no_two_methods_share_a_key(values: list[tuple[str, str]]) -> None:
             both = methods({"Name": public(one, "id", "locale"), "OtherName": public(other, "id", "locale")})
             requests = [keys_pb2.Named(id=a, locale=b) for a, b in values]
             first, second = ({method.key(each, (), None) for each in requests} for method in both.values())
-            assert first & second <= {None}
+            assert not any(isinstance(key, str) for key in first & second)
 
 
 def test_an_earlier_interceptor_sees_messages_and_keeps_its_metadata(serve: Serve, item: str) -> None:

@@ -62,15 +62,15 @@ def test_only_equal_templates_share_a_key(texts: list[str], calls: list[tuple[st
     for keys in [registered(text) for text in texts]:
         layout = keys.key(("X", "X"), {})
         for call in (keys.call(values, {}) for values in calls):
-            assert not keys.may_share(call) or owners.setdefault(call.key, layout) == layout
+            assert keys.conflict(call) or owners.setdefault(call.key, layout) == layout
 
 
 def test_a_template_that_is_unpickled_keeps_its_keys() -> None:
     pickled = pickle.dumps(CallKeys(registered, "user:{template}:email", ()))
     short = registered("user:{x}")
-    assert short.may_share(short.call(["ada:email"], {}))
+    assert not short.conflict(short.call(["ada:email"], {}))
     pickle.loads(pickled)
-    assert not short.may_share(short.call(["ada:email"], {}))
+    assert short.conflict(short.call(["ada:email"], {}))
 
 
 def test_templates_that_are_made_from_data_displace_none(
@@ -81,7 +81,7 @@ def test_templates_that_are_made_from_data_displace_none(
     for number in range(20):
         registered(f"user:{number}:orders")
     short = registered("user:{x}")
-    shared = [short.may_share(short.call([name], {})) for name in ("ada:email", "0:orders", "19:orders")]
+    shared = [not short.conflict(short.call([name], {})) for name in ("ada:email", "0:orders", "19:orders")]
     assert shared == [False, False, True]
     assert caplog.text.count("too many key templates") == 1
 
