@@ -1,155 +1,28 @@
-"""Keeps Django's cache from running ahead of the calling thread's database transactions.
-
-`on_commit` cannot serve: it reports no rollback, forgets the deletions of a savepoint, runs after the
-application's earlier hooks, and fails without autocommit. So a connection's own methods are wrapped.
-"""
+"""Keeps Django's cache from running ahead of the calling thread's database transactions."""
 
 from __future__ import annotations
 
-import logging
-import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import filterfalse
-from typing import Any, Final, TypeVar
-from weakref import WeakSet
+from math import inf
+from typing import Final, TypeVar
 
-from django.conf import settings
-from django.db import connections
-
-from cacheservice.client.spelling import throwaway_key
-from cacheservice.contrib.isolation import Isolation, Reads, has_begun
+from cacheservice.client.loading.uncached import Reason
+from cacheservice.client.transactions.django import OF_THREAD, transactions
+from cacheservice.client.transactions.reads import READS_UNCOMMITTED, Reads, note_transaction
+from cacheservice.client.transactions.statements import Level
+from cacheservice.client.transactions.transaction import Transaction
+from cacheservice.contrib.django_recent_reads import RecentReads
 from cacheservice.contrib.key_patterns import KeyPattern
 from cacheservice.contrib.pending_changes import PendingChanges, Watch, Write, is_added, watch
 from cacheservice.contrib.shared_client import SharedClient
-from cacheservice.errors import CacheServiceError
+from cacheservice.rpc.channel import real_time
 
 T = TypeVar("T")
 
-_log = logging.getLogger(__name__)
-
 _SESSIONS: Final = ":django.contrib.sessions.cache"
 """Precedes the id of a session that is only in the cache. The ids have no underscore, unlike "cached_db"."""
-
-
-_marks: Final[dict[int, WeakSet[_Transaction]]] = {}
-"""The transactions with pending changes, by thread id. They spare a hit the look at its connections."""
-
-
-class _Transaction:
-    def __init__(self) -> None:
-        self.changes: dict[tuple[SharedClient, str], PendingChanges] = {}
-        self.reads = Reads()
-
-
-class _Connection:
-    """Follows the transactions of one of Django's connections."""
-
-    def __init__(self, wrapper: Any) -> None:
-        self.wrapper = wrapper
-        self.transaction = _Transaction()
-        self._isolation: Isolation | None = None
-        for name in ("commit", "rollback", "close", "set_autocommit"):
-            setattr(wrapper, name, partial(self._ending, name, getattr(wrapper, name)))
-        wrapper.savepoint_rollback = partial(self._rolling_back, wrapper.savepoint_rollback)
-
-    @property
-    def has_begun(self) -> bool:
-        return has_begun(self.wrapper.connection)
-
-    def reads(self, *, is_new: bool = False) -> Reads:
-        transaction, driver = self.transaction, self.wrapper.connection
-        if transaction.reads.see_writes or not self.has_begun:
-            return transaction.reads
-        if self._isolation is None or self._isolation.connection is not driver:
-            self._isolation = Isolation(self.wrapper.vendor, driver)
-        reads = self._isolation.reads(transaction, is_new=is_new)
-        if not is_new:
-            transaction.reads = reads
-        return reads
-
-    def _ending(self, name: str, method: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        if self.wrapper.in_atomic_block and name != "close":
-            return method(*arguments, **keywords)  # It raises.
-        ended, self.transaction = self.transaction, _Transaction()
-        try:
-            result = method(*arguments, **keywords)
-        except BaseException:  # A commit may have succeeded all the same.
-            _end_uncommitted(ended)
-            raise
-        (_end if name == "commit" else _end_uncommitted)(ended)
-        return result
-
-    def _rolling_back(self, method: Callable[[str], None], sid: str) -> None:
-        number = str(sid).rpartition("_x")[2]
-        try:
-            method(sid)
-        finally:
-            for changes in self.transaction.changes.values():
-                changes.roll_back(int(number) if number.isdecimal() else 0)
-
-
-def _end(transaction: _Transaction) -> None:
-    ended, transaction.changes = transaction.changes, {}
-    if (marked := _marks.get(threading.get_ident())) is not None:
-        marked.discard(transaction)
-        if not marked:
-            del _marks[threading.get_ident()]
-    with ExitStack() as each_despite_errors:
-        for changes in ended.values():
-            each_despite_errors.callback(changes.apply)
-
-
-def _end_uncommitted(transaction: _Transaction) -> None:
-    """Raises no error of the cache, which would hide the cause of the rollback."""
-    for changes in transaction.changes.values():
-        changes.roll_back(0)
-    try:
-        _end(transaction)
-    except CacheServiceError as error:
-        _log.error("could not delete the keys that a transaction has changed before its rollback: %s", error)
-
-
-def _in_transactions() -> list[_Connection]:
-    """Returns this thread's connections that are in a transaction, unless it is the one of a TestCase."""
-    found = []
-    for wrapper in connections.all(initialized_only=True) if settings.configured else ():
-        is_test = any(getattr(block, "_from_testcase", False) for block in wrapper.atomic_blocks)
-        if (
-            wrapper.connection is not None
-            and (wrapper.in_atomic_block or not wrapper.autocommit)
-            and not is_test
-        ):
-            own = vars(wrapper)
-            found.append(own.get("_cacheservice") or own.setdefault("_cacheservice", _Connection(wrapper)))
-    return found
-
-
-@contextmanager
-def watching_queries() -> Iterator[Callable[[], bool]]:
-    """Surrounds a loader or writer of the client. The result tells afterwards if its value is private.
-
-    A loader that makes no query in a transaction, such as one that calls a service, is cached as usual.
-    """
-    owners = _in_transactions()
-    begun, queried = [each for each in owners if each.has_begun], set[_Connection]()
-
-    def note(owner: _Connection, execute: Callable[..., Any], *arguments: Any) -> Any:
-        queried.add(owner)
-        return execute(*arguments)
-
-    with ExitStack() as watches:
-        for owner in owners:
-            watches.enter_context(owner.wrapper.execute_wrapper(partial(note, owner)))
-        yield lambda: any(each.reads(is_new=each not in begun).are_private for each in queried)
-
-
-def after_commits(call: Callable[[], object]) -> None:
-    """Makes the call after each `atomic` block that is open. Django logs its error, and runs later hooks."""
-    for each in _in_transactions():
-        if each.wrapper.in_atomic_block:
-            each.wrapper.on_commit(call, robust=True)
 
 
 class Transactions:
@@ -157,7 +30,12 @@ class Transactions:
 
     def __init__(self, shared: SharedClient, scope: str, *, is_enabled: bool) -> None:
         self._shared, self._scope = shared, scope
-        self._open: Callable[[], list[_Connection]] = _in_transactions if is_enabled else list
+        self._is_enabled = is_enabled
+        self._name = shared, scope
+        """That of its PendingChanges in a transaction."""
+
+    def _open(self) -> list[Transaction]:
+        return transactions() if self._is_enabled else []
 
     @property
     def is_open(self) -> bool:
@@ -166,19 +44,47 @@ class Transactions:
     # Reading
 
     def get(self, key: str) -> bytes | None:
-        if threading.get_ident() in _marks and self.covers(key):
-            write = self.waiting(key)
-            return None if write is None else write.data
-        return self._shared.get(key)
+        if not OF_THREAD.transactions:
+            return self._shared.get(key)
+        if self.covers(key):
+            return self._own(key)
+        asked_at, data = real_time(), self._shared.get(key)
+        self._note_read(key, data, asked_at)
+        return data
 
     def get_many(self, keys: list[str]) -> dict[str, bytes]:
-        own = {key: self.waiting(key) for key in keys if self.covers(key)} if self._pending() else {}
-        found = self._shared.get_many([key for key in keys if key not in own] if own else keys)
-        return found | {key: write.data for key, write in own.items() if write is not None} if own else found
+        if not OF_THREAD.transactions:
+            return self._shared.get_many(keys)
+        own = {key: self._own(key) for key in keys if self.covers(key)} if self._pending() else {}
+        others = [key for key in keys if key not in own] if own else keys
+        asked_at, found = real_time(), self._shared.get_many(others)
+        if len(found) < len(others) or any(each.writes for each in OF_THREAD.transactions):
+            for key in others:
+                self._note_read(key, found.get(key), asked_at)
+        return found | {key: data for key, data in own.items() if data is not None} if own else found
+
+    def _own(self, key: str) -> bytes | None:
+        """Returns the waiting value. A loader that uses it depends on the transaction."""
+        if (write := self.waiting(key)) is None:
+            return None
+        for each in self._open():
+            note_transaction(each)
+        return write.data
+
+    def _note_read(self, key: str, data: bytes | None, asked_at: float) -> None:
+        for each in OF_THREAD.transactions if self._is_enabled else ():
+            if each.writes or (data is None and each.level() is Level.READ_UNCOMMITTED):
+                self._recent(each).note(key, data, asked_at)
+
+    def _recent(self, transaction: Transaction) -> RecentReads:
+        if not isinstance(reads := transaction.pending.get(self._shared), RecentReads):
+            reads = transaction.pending[self._shared] = RecentReads(transaction)
+        return reads
 
     def covers(self, key: str) -> bool:
         """Whether a transaction has changed the key, so that the cache's entry does not count for it."""
-        return any(key in each.writes or each.has_deleted(key) for each in self._pending())
+        pending = self._pending()
+        return bool(pending) and any(key in each.writes or each.has_deleted(key) for each in pending)
 
     def waiting(self, key: str) -> Write | None:
         return next((each.writes[key] for each in self._pending() if key in each.writes), None)
@@ -193,83 +99,105 @@ class Transactions:
         yield from filterfalse(self.covers, self._shared.keys(prefix))
 
     def load(self, key: str, loader: Callable[[str], bytes], ttl: float) -> bytes | None:
-        """Like `SharedClient.load`. The result is empty if a transaction keeps the loaded value to itself.
+        """Like `SharedClient.load`. The result is empty if a transaction keeps the loaded value to itself."""
+        if OF_THREAD.transactions and self.covers(key):
+            if (data := self._own(key)) is None:
+                self.hold(key, self._shared.load_uncached(key, partial(loader, key)), ttl)
+            return data or b""
 
-        The connections are asked only after a miss. An empty value gives up the lease for the next caller.
-        """
-        if threading.get_ident() in _marks and self.covers(key):
-            return self.get(key) or self._load_privately(key, loader, ttl, Watch())
-        is_declined = False
+        def load(name: str) -> bytes:
+            if not self._is_enabled:
+                with Reads(is_hidden=True):
+                    return loader(name)
+            began, data = real_time(), loader(name)  # It may write, as `get_or_create` does.
+            for each in self._open():  # Even without a query, it may have used objects that were read before.
+                note_transaction(each)
+            return b"" if self._is_private() and self.hold(key, data, ttl, began) else data
 
-        def load_to_share(name: str) -> bytes:
-            nonlocal is_declined
-            begun = [each for each in self._open() if each.has_begun]
-            if is_declined := any(each.reads().are_private for each in begun):
-                return b""
-            data = loader(name)  # It may write, as `get_or_create` does.
-            if not any(each.reads(is_new=each not in begun).are_private for each in self._open()):
-                return data
-            self._defer_load(key, data, ttl, Watch())
-            return b""
+        return self._shared.load(key, load, ttl)
 
-        data = self._shared.load(key, load_to_share, ttl)
-        if not is_declined:
-            return data
-        may_store = self._sole_writer() is not None and not any(each.reads().are_old for each in self._open())
-        return self._load_privately(
-            key, loader, ttl, watch(self._shared, [key])[key] if may_store else Watch()
-        )
-
-    def _load_privately(self, key: str, loader: Callable[[str], bytes], ttl: float, watched: Watch) -> bytes:
-        """Loads with a permit, but without the key's lease."""
-        loaded = []
-
-        def load(_name: str) -> bytes:
-            loaded.append(loader(key))
-            return b""
-
-        self._shared.load(throwaway_key(key), load, ttl)
-        self._defer_load(key, loaded[0] if loaded else loader(key), ttl, watched)
-        return b""
+    def _is_private(self) -> bool:
+        return any(each.writes or each.level() is Level.READ_UNCOMMITTED for each in self._open())
 
     def keeps_private(self, key: str, data: bytes, ttl: float, *, is_constant: bool) -> bool:
         """Takes over a value that was loaded without a lease, unless it may be stored at once."""
-        reads = [each.reads() for each in self._open()]
-        is_old = not is_constant and any(each.are_old for each in reads)
-        if not (is_old or any(each.see_writes for each in reads) or self.covers(key)):
+        if is_constant and not (self._writers() or self.covers(key)):
             return False
-        may_store = not (is_old or self.covers(key)) and self._sole_writer() is not None
-        self._defer_load(key, data, ttl, watch(self._shared, [key])[key] if may_store else Watch())
-        return True
+        has_snapshot = any(each.reads_since() < inf for each in self._open())
+        return (has_snapshot or self._is_private() or self.covers(key)) and self.hold(key, data, ttl)
 
-    def _defer_load(self, key: str, data: bytes, ttl: float, watched: Watch) -> None:
+    def keeps_added_rows(self, key: str, data: bytes, ttl: float) -> bool:
+        """Takes over the rows of an `add` as a loaded value, if they may be uncommitted and are missing."""
+        return self._is_private() and self.get(key) is None and self.hold(key, data, ttl)
+
+    def hold(self, key: str, data: bytes, ttl: float, began: float | None = None) -> bool:
+        """Keeps a loaded value for the commit. Returns False outside a transaction.
+
+        Its load `began` at that `real_time`; with None, at any time since the transaction's first statement.
+        """
         owners = self._writers() or self._open()
-        if owners and self.waiting(key) is None:
-            watched = Watch(watched.token) if len(owners) == 1 else Watch()  # An entry is never replaced.
-            for owner in owners:
-                self._changes(owner).write(
-                    key, Write(data, ttl, watched, owner.wrapper.savepoint_state, True)
-                )
+        if not owners or self.waiting(key) is not None:
+            return bool(owners)
+        times = [each.began if began is None else each.reads_since() for each in self._open()]
+        since = min(real_time() if began is None else began, *times)
+        if any(each.level() is Level.READ_UNCOMMITTED for each in self._open()):
+            since, cause = -inf, READS_UNCOMMITTED
+        elif self.covers(key):
+            since, cause = -inf, "it has deleted the key"
+        elif len(owners) > 1:
+            since, cause = -inf, "it uses several databases"
+        else:
+            cause = owners[0].cause
+        if since == -inf:
+            self._shared.count_uncached(key, Reason.TRANSACTION, cause)
+        for owner in owners:
+            self._changes(owner).write(key, Write(data, ttl, Watch(), owner.savepoint, True, since))
+        return True
 
     # Writing
 
-    def set_many(self, values: Mapping[str, bytes], ttl: float) -> bool:
-        writers = self._writers() if not all(map(_is_session, values)) else []
+    def set_many(
+        self,
+        values: Mapping[str, bytes],
+        ttl: float,
+        is_count: Callable[[str, bytes | None], bool] | None = None,
+    ) -> bool:
+        """`is_count` says whether the key's new value only counts one more than the one that was read."""
+        if all(map(_is_session, values)) or not self._is_private():
+            return self._set_now(values, ttl)
+        writers, is_retained = self._writers(), self._shared.is_retained(self._scope)
+        counts, others = {}, {}
+        for key, data in values.items():
+            reads = [self._recent(each).take(key) for each in writers or self._open()]
+            missed_at = reads[0][2] if len(reads) == 1 else None
+            if is_count and all(was_read for was_read, _, _ in reads) and is_count(key, reads[0][1]):
+                counts[key] = data
+            elif missed_at is not None and not (is_retained or self.covers(key)):
+                self.hold(key, data, ttl, missed_at)  # It fills a miss, and so replaces nothing.
+            else:
+                others[key] = data
         if not writers:
-            self.note_stored(values)
-            return self._shared.set_many(values, ttl, self._scope)
+            return self._set_now(counts | others, ttl)
+        if others:
+            self._set_at_commit(others, ttl, writers, is_retained=is_retained)
+        return self._set_now(counts, ttl)
+
+    def _set_now(self, values: Mapping[str, bytes], ttl: float) -> bool:
+        self.note_stored(values)
+        return not values or self._shared.set_many(values, ttl, self._scope)
+
+    def _set_at_commit(
+        self, values: Mapping[str, bytes], ttl: float, writers: list[Transaction], *, is_retained: bool
+    ) -> None:
         watches: Mapping[str, Watch | None]
-        if self._shared.is_retained(self._scope):
+        if is_retained:
             watches, writers = dict.fromkeys(values), writers[:1]
         else:  # With several writers, each commit changes what the right value is.
             watches = self._watch(values) if len(writers) == 1 else dict.fromkeys(values, Watch())
             self.note_stored(values)
         for writer in writers:
             for key, data in values.items():
-                self._changes(writer).write(
-                    key, Write(data, ttl, watches[key], writer.wrapper.savepoint_state)
-                )
-        return True
+                self._changes(writer).write(key, Write(data, ttl, watches[key], writer.savepoint))
 
     def _watch(self, keys: Collection[str]) -> dict[str, Watch]:
         """Keeps the watches of waiting values: a key has one lease at a time."""
@@ -312,23 +240,19 @@ class Transactions:
             self._changes(owner).note_deleted_matching(pattern, delete)
         return delete()
 
-    def _writers(self) -> list[_Connection]:
-        return [each for each in self._open() if each.reads().see_writes]
+    def _writers(self) -> list[Transaction]:
+        return [each for each in self._open() if each.writes]
 
-    def _sole_writer(self) -> _Connection | None:
-        writers = self._writers()
-        return writers[0] if len(writers) == 1 else None
-
-    def _changes(self, owner: _Connection) -> PendingChanges:
-        transaction, name = owner.transaction, (self._shared, self._scope)
-        _marks.setdefault(threading.get_ident(), WeakSet()).add(transaction)
-        return transaction.changes.get(name) or transaction.changes.setdefault(name, PendingChanges(*name))
+    def _changes(self, owner: Transaction) -> PendingChanges:
+        if not isinstance(changes := owner.pending.get(self._name), PendingChanges):
+            changes = owner.pending[self._name] = PendingChanges(owner, *self._name)
+        return changes
 
     def _pending(self) -> list[PendingChanges]:
-        if threading.get_ident() not in _marks:
-            return []
-        found = (each.transaction.changes.get((self._shared, self._scope)) for each in self._open())
-        return [changes for changes in found if changes is not None]
+        own = OF_THREAD.transactions if self._is_enabled else ()
+        return [
+            changes for each in own if isinstance(changes := each.pending.get(self._name), PendingChanges)
+        ]
 
 
 def _is_session(key: str) -> bool:

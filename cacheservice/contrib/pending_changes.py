@@ -2,7 +2,7 @@
 
 A value that waits for the commit is stored only if its key is unchanged. A key with an entry has a version to
 tell that. For a missing key, a lease that expires at once serves: its token still stores unless the key was
-written, deleted or invalidated (driver.proto). Nodes that do not know `watches` give the shortest lease.
+written, deleted or invalidated (driver.proto). A loaded value needs neither, because it has an age.
 """
 
 from __future__ import annotations
@@ -12,10 +12,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import filterfalse
+from math import inf
 from typing import Any, Final, NamedTuple
 
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.commands import Commands
+from cacheservice.client.loading.held_values import DROPPED
+from cacheservice.client.loading.uncached import STREAKS, Reason
+from cacheservice.client.transactions.transaction import PendingWork, Transaction
 from cacheservice.contrib.django_lock import HOLDER_MARK
 from cacheservice.contrib.key_patterns import KeyPattern
 from cacheservice.contrib.shared_client import SharedClient
@@ -56,12 +60,15 @@ class Write:
     """The number of the last savepoint before it."""
     is_load: bool = False
     """A loaded value is merely dropped if it cannot be stored. Any other has outdated the key's entry."""
+    since: float = -inf
+    """For a loaded value that may be stored, the earliest `real_time` whose rows it may contain."""
 
 
-class PendingChanges:
+class PendingChanges(PendingWork):
     """The changes of one transaction to the keys with the prefix `scope`."""
 
-    def __init__(self, shared: SharedClient, scope: str) -> None:
+    def __init__(self, transaction: Transaction, shared: SharedClient, scope: str) -> None:
+        self._transaction = transaction
         self.writes: dict[str, Write] = {}
         self._shared, self._scope = shared, scope
         self._deleted = NameSet()
@@ -69,6 +76,8 @@ class PendingChanges:
         """Each with the call that deletes all its keys."""
         self._rewritten = NameSet()
         """The keys that were stored at once after a pattern had deleted them."""
+        self._loaded: set[str] = set()
+        """The keys of the `writes` that have a `since`."""
         self._bytes = 0
 
     def has_deleted(self, key: str) -> bool:
@@ -86,6 +95,7 @@ class PendingChanges:
                 " use smaller transactions"
             )
         self.writes[key], self._bytes = write, needed
+        (self._loaded.add if write.since > -inf else self._loaded.discard)(key)
         if needed > MAX_BYTES:
             self._give_up(key)
 
@@ -107,6 +117,17 @@ class PendingChanges:
         self._rewritten.update(filterfalse(pattern.matches, rewritten))
         self._patterns[pattern.text] = pattern, delete
 
+    def drop_loads(self) -> None:
+        """The transaction itself still sees them."""
+        loaded, self._loaded = self._loaded, set()
+        for key in loaded:
+            self._count_dropped(key, self.writes[key])
+            self.writes[key].since = -inf
+
+    def _count_dropped(self, key: str, write: Write) -> None:
+        if write.since > -inf:
+            self._shared.count_uncached(key, Reason.TRANSACTION, f"{self._transaction.cause}, and {DROPPED}")
+
     def roll_back(self, savepoint: int) -> None:
         """Gives up the values since the savepoint. Deletions stay: an earlier change may need them."""
         for key in [key for key, write in self.writes.items() if write.savepoint >= savepoint]:
@@ -115,12 +136,17 @@ class PendingChanges:
     def _take(self, key: str) -> Write:
         write = self.writes.pop(key, _NOTHING)
         self._bytes -= _size(key, write)
+        self._loaded.discard(key)
         return write
 
     def _give_up(self, key: str) -> None:
         write = self._drop(key)
+        self._count_dropped(key, write)
         if write.watch is not None and not write.is_load:
             self._deleted.add(key)
+            self._shared.count_uncached(
+                key, Reason.SET_BECAME_DELETION, "it was rolled back, or is too large"
+            )
 
     def _drop(self, key: str) -> Write:
         """Also releases the lease, which could keep the key's next write from getting one."""
@@ -146,13 +172,19 @@ class PendingChanges:
         stored: set[str] = set()
         if watched:
             stored = shared.call(watched, partial(self._store, watched), stored, is_fill=True)
+        if stored:
+            STREAKS.stored(scope)
         puts = {key: write for key, write in self.writes.items() if not (write.is_load or key in stored)}
         outdated = [key for key, write in puts.items() if write.watch is not None]
         if outdated and shared.call(outdated, lambda cache: cache.delete_many(outdated), None) is None:
             shared.failed_writes.add("key", outdated, scope, is_deletion=False)  # As after any failed `set`.
+        for key in [] if shared.is_failing else outdated:
+            shared.count_uncached(key, Reason.SET_BECAME_DELETION, "its key had changed before the commit")
         for key, write in puts.items():
             if write.watch is None:
                 shared.set_many({key: write.data}, write.ttl, scope)
+        loaded = ((key, self.writes[key]) for key in self._loaded)
+        shared.store_held((key, write.data, write.ttl, write.since) for key, write in loaded)
 
     async def _delete_unless_rewritten(self, cache: Commands[bytes], keys: list[str]) -> int:
         left = await _delete_present([key for key in keys if key not in self._rewritten], cache)

@@ -31,6 +31,9 @@ class Outdated:
         self._names["tag"].update(tags)
         return self
 
+    def covers(self, key: str, tags: Iterable[str]) -> bool:
+        return key in self._names["key"] or any(tag in self._names["tag"] for tag in tags)
+
     def __iter__(self) -> Iterator[tuple[Kind, list[str]]]:
         """Yields what one call removes."""
         for kind, names in self._names.items():

@@ -5,44 +5,50 @@
 from __future__ import annotations
 
 import sys
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from threading import Barrier, Event
 from unittest.mock import patch
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 import django
-import grpc
 import pymysql
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.core.cache import cache, caches
-from django.db import connections, transaction
+from django.db import DatabaseError, connections, models, transaction
 from django.test import TestCase
 
-from cacheservice import SyncClient
+from cacheservice import Client, SyncClient, Tenants, declare_read_only_functions
 from cacheservice.errors import ResourceExhausted
-from cacheservice.testing import wait_until
-from cacheservice.v1.explain_pb2 import ExplainRequest
-from cacheservice.v1.explain_pb2_grpc import ExplainServiceStub
 
 NODE, URL, FOLDER = sys.argv[1:4]
 POSTGRES = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "postgres"}
 MYSQL = {"ENGINE": "django.db.backends.mysql", "NAME": "shop", "USER": "root"}
 SERVER = MYSQL if URL.startswith("mysql") else POSTGRES
+ADDRESS = {"HOST": "127.0.0.1", "PORT": urlsplit(URL).port}
 pymysql.install_as_MySQLdb()
 OPTIONS = {"timeout": 10, "raise_errors": True, "compress_above": 50}
 OURS = {"BACKEND": "cacheservice.contrib.django.CacheServiceCache", "LOCATION": NODE, "OPTIONS": OPTIONS}
 settings.configure(
     SECRET_KEY="secret",
     DATABASES={
-        "default": {**SERVER, "HOST": "127.0.0.1", "PORT": urlsplit(URL).port},
+        "default": {**SERVER, **ADDRESS},
+        "server_default": {
+            **SERVER,
+            **ADDRESS,
+            "OPTIONS": {"isolation_level": None} if SERVER is MYSQL else {},
+        },
         "sqlite": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{FOLDER}/db"},
     },
     CACHES={
         "default": {**OURS, "KEY_PREFIX": "transactions"},
+        "uncleared": {**OURS, "KEY_PREFIX": "uncleared"},
         "single": {**OURS, "OPTIONS": {**OPTIONS, "namespace": "single"}},
         "retained": {**OURS, "OPTIONS": {**OPTIONS, "namespace": "retained"}},
         "down": {**OURS, "LOCATION": "127.0.0.1:1", "OPTIONS": {"timeout": 0.05}},
@@ -50,6 +56,19 @@ settings.configure(
     },
 )
 django.setup()
+
+
+class Row(models.Model):
+    class Meta:
+        app_label = "shop"
+
+    def __reduce__(self):
+        return Row, ()
+
+
+def new_key():
+    """An age errs on the safe side by a response's latency, so only an unchanged key is surely stored."""
+    return uuid4().hex
 
 
 def elsewhere(function, *arguments):
@@ -183,44 +202,171 @@ class Rules(Shop):
             assert cache.lock("lock").locked()
 
     def test_transactions_that_only_read_share_one_query(self):
-        together = Barrier(4)
+        together, key = Barrier(4), new_key()
 
         def request(_):
             with self.atomic():
                 self.sql("SELECT 1")
                 together.wait()
-                return self.price()
+                return caches["uncleared"].get_or_set(key, self.query)
 
         with ThreadPoolExecutor(4) as pool:
             assert list(pool.map(elsewhere, [request] * 4, range(4))) == [3] * 4
         assert self.queries == 1
 
-    def lease_has_expired(self):
-        with grpc.insecure_channel(NODE) as channel:
-            request = ExplainRequest(key="django:transactions:1:tea")
-            return ExplainServiceStub(channel).Explain(request).loads.lease_expired
-
     def test_a_waiting_load_is_stored_if_its_key_is_unchanged(self):
         for meanwhile, expected in (
-            (list, 3),
-            (lambda: wait_until(self.lease_has_expired, "the lease to expire"), 3),
-            (lambda: cache.delete("tea"), None),
-            (cache.clear, None),
-            (
-                lambda: (
-                    wait_until(self.lease_has_expired, "the lease to expire"),
-                    cache.delete_pattern("t*"),
-                ),
-                None,
-            ),
-            (lambda: cache.set("tea", 9), 9),
+            (lambda _cache, _key: None, 3),
+            (lambda cache, key: cache.delete(key), None),
+            (lambda cache, key: cache.delete_pattern(f"{key}*"), None),
+            (lambda cache, key: cache.set(key, 9), 9),
         ):
-            cache.delete("tea")
+            for load in (
+                lambda cache, key: cache.get_or_set(key, self.query),
+                lambda cache, key: cache.get(key) or cache.set(key, self.query()),
+            ):
+                key = new_key()
+                with self.atomic():
+                    self.update(2, "milk")
+                    load(caches["uncleared"], key)
+                    assert elsewhere(lambda key: caches["uncleared"].get(key), key) is None
+                    elsewhere(lambda key, change: change(caches["uncleared"], key), key, meanwhile)
+                assert caches["uncleared"].get(key) == expected
+
+    def test_a_waiting_load_is_dropped_if_it_may_show_a_state_that_is_never_committed(self):
+        client = self.enterContext(SyncClient(NODE, timeout=10))
+        self.sql("CREATE TABLE IF NOT EXISTS visits (n int)")
+
+        def fail():
+            with pytest.raises(DatabaseError):
+                self.sql("SELECT nothing FROM prices")
+
+        for afterwards, is_stored in (
+            (lambda: self.sql("INSERT INTO visits VALUES (1)"), True),
+            (lambda: self.update(3), False),
+            (lambda: self.sql("ROLLBACK TO SAVEPOINT own"), False),
+            (fail, False),
+        ):
+            key = new_key()
             with self.atomic():
-                self.update(2, "milk")
-                assert self.price() == 3
-                elsewhere(meanwhile)
-            assert cache.get("tea") == expected
+                self.sql("SAVEPOINT own")
+                self.update(3)
+                caches["uncleared"].get_or_set(key, self.query)
+                client.get_or_load(key, lambda _: b"%d" % self.query())
+                afterwards()
+            assert (key in caches["uncleared"], client.get(key) is not None) == (is_stored, is_stored)
+
+    def test_a_set_is_not_stored_after_a_swallowed_error_or_a_rollback_in_sql(self):
+        for undo in ("SELECT nothing FROM prices", "ROLLBACK TO SAVEPOINT own"):
+            with self.atomic():
+                self.sql("SAVEPOINT own")
+                self.update(0)
+                cache.set("tea", 0)
+                with suppress(DatabaseError):
+                    self.sql(undo)
+            assert cache.get("tea") is None
+
+    def test_a_transaction_that_sql_begins_is_followed(self):
+        self.sql("BEGIN")
+        self.update(0)
+        assert (self.price(), elsewhere(self.price)) == (0, 3)
+        self.sql("ROLLBACK")
+        assert self.price() == 3
+
+    def test_counts_and_throttles_survive_a_rollback_and_rows_do_not(self):
+        for _ in range(3):
+            with self.rolled_back():
+                self.update(4)
+                found = cache.get_many(["failures", "times"])
+                cache.set("failures", found.get("failures", 0) + 1)
+                cache.set("times", [time.time(), *found.get("times", [])])
+        assert (cache.get("failures"), len(cache.get("times"))) == (3, 3)
+        cache.set("tea", 3)
+        with self.rolled_back():
+            assert cache.get("tea") == 3
+            self.update(4)
+            cache.set("tea", 4)
+        assert self.price() == 3
+
+    def test_added_rows_wait_for_the_commit_and_locks_do_not(self):
+        uncleared, rows, lock = caches["uncleared"], new_key(), new_key()
+        for ending, is_stored in (self.rolled_back, False), (self.atomic, True):
+            with ending():
+                self.update(4)
+                assert [uncleared.add(rows, {"all": [Row()]}) for _ in range(2)] == [True, False]
+                uncleared.add(lock, "mine")
+                assert list(elsewhere(lambda: caches["uncleared"].get_many([rows, lock]))) == [lock]
+            assert (rows in uncleared) == is_stored
+
+    def test_the_clients_deletions_are_repeated(self):
+        plain = self.enterContext(SyncClient(NODE, timeout=10))
+
+        async def delete_in_loop():
+            async with Client(NODE, timeout=10) as client:
+                await client.delete("own:@t=acme:tea")
+
+        client = plain.with_tenants(Tenants(lambda: "acme"))
+        other = plain.with_tenants(Tenants(lambda: "other"))
+
+        def load():
+            return int(client.get_or_load("own:tea", lambda _: b"%d" % self.query(), tags=["tea"]))
+
+        for price, delete in enumerate(
+            (
+                lambda: client.delete("own:tea"),
+                lambda: client.delete_many(["own:tea"]),
+                lambda: client.invalidate_tag("tea"),
+                lambda: client.invalidate_prefix("own:t"),
+                lambda: client.invalidate_tenant("acme"),
+                async_to_sync(delete_in_loop),
+                lambda: client.invalidate_tag("tea", over=3_600),
+            ),
+            start=4,
+        ):
+            client.delete("own:tea")
+            with self.atomic():
+                self.update(price)
+                delete()
+                assert elsewhere(load) == price - 1
+                elsewhere(other.get_or_load, "own:later", lambda _: b"loaded")
+            assert (client.get("own:tea"), other.get("own:later")) == (None, b"loaded")
+
+    def test_a_login_survives_the_repeat_of_a_logout_everywhere(self):
+        client = self.enterContext(SyncClient(NODE, timeout=10))
+        keys = [f"user:{name}" for name in ("session", "counter", "lock", "cart")]
+        for log_out in (
+            lambda: client.invalidate_tag("user"),
+            lambda: client.invalidate_prefix("user:"),
+            lambda: client.delete_many(keys),
+        ):
+            client.delete_many(keys)
+            client.set("user:session", b"old", tags=["user"])
+            with ExitStack() as held:
+                with self.atomic():
+                    self.update(4)
+                    log_out()
+                    assert client.set("user:session", b"new", tags=["user"], if_absent=True)
+                    client.incr("user:counter")
+                    client.list("user:cart").push(b"tea", tags=["user"])
+                    held.enter_context(client.lock("user:lock", wait=0))
+                assert (client.get("user:session"), client.get("user:counter")) == (b"new", b"1")
+                assert client.list("user:cart").range() == [b"tea"]
+                assert client.get("user:lock")
+
+    def test_the_async_client_stores_its_load_at_the_commit(self):
+        async def load(key):
+            async def query(_key):
+                return b"%d" % await sync_to_async(self.query)()
+
+            async with Client(NODE, timeout=10) as client:
+                return await client.get_or_load(key, query)
+
+        client = self.enterContext(SyncClient(NODE, timeout=10))
+        for ending, stored in (self.rolled_back, None), (self.atomic, b"4"):
+            with ending():
+                self.update(4)
+                assert (async_to_sync(load)(key := new_key()), client.get(key)) == (b"4", None)
+            assert client.get(key) == stored
 
     def test_a_waiting_load_holds_nobody_up(self):
         caches["single"].clear()
@@ -314,11 +460,11 @@ class Rules(Shop):
             self.update(4)
             price.invalidate()
             assert elsewhere(price) == 3
-        self.queries = 0
-        connections[self.using].close()  # SQLite counts the writes of a whole connection.
+        assert price() == 4
+        self.queries, load = 0, partial(client.get_or_load, new_key(), lambda _: b"%d" % self.query())
         with self.atomic():
             self.query("milk")
-            assert (price(), elsewhere(price), self.queries) == (4, 4, 2)
+            assert (load(), elsewhere(load), self.queries) == (b"4", b"4", 2)
 
     def test_a_write_through_in_a_transaction_evicts(self):
         client = self.enterContext(SyncClient(NODE, timeout=10))
@@ -378,6 +524,50 @@ class ServerTests(Rules, unittest.TestCase):
         with self.rolled_back():
             self.sql("SELECT give_away()")
             assert (self.price(), elsewhere(self.price)) == (0, 3)
+
+    def test_a_function_that_is_declared_counts_as_a_read(self):
+        if SERVER is MYSQL:
+            self.sql("CREATE FUNCTION tax() RETURNS int DETERMINISTIC RETURN 1")
+        else:
+            self.sql("CREATE FUNCTION tax() RETURNS int AS 'SELECT 1' LANGUAGE sql")
+        for is_declared in (False, True):
+            declare_read_only_functions(*["Tax"] * is_declared)
+            with self.rolled_back():
+                caches["uncleared"].get_or_set(key := new_key(), lambda: self.sql("SELECT tax()"))
+            assert (key in caches["uncleared"]) == is_declared
+
+    def test_a_write_in_a_procedure_is_noticed(self):
+        body = "UPDATE prices SET price = 0;"
+        if SERVER is MYSQL:
+            self.sql(f"CREATE PROCEDURE zero() BEGIN {body} END")
+        else:
+            self.sql(f"CREATE FUNCTION zero() RETURNS void AS '{body}' LANGUAGE sql")
+        for logs_queries in (False, True):
+            with patch.object(connections["default"], "force_debug_cursor", logs_queries), self.rolled_back():
+                with connections["default"].cursor() as cursor:
+                    cursor.callproc("zero")
+                assert self.price() == 0
+            assert cache.get("tea") is None
+
+    @unittest.skipUnless(SERVER is MYSQL, "PostgreSQL never shows uncommitted rows")
+    def test_read_uncommitted_stores_nothing(self):
+        level = "TRANSACTION ISOLATION LEVEL READ UNCOMMITTED"
+        self.addCleanup(self.sql, "SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+
+        def read(using, opening, setting):
+            reader = Shop()
+            reader.using, reader.queries = using, 0
+            reader.sql(setting)
+            with opening(using):
+                return reader.price()
+
+        self.sql(f"SET GLOBAL {level}")
+        with self.rolled_back():
+            self.update(0)
+            for using, setting in ("default", f"SET SESSION {level}"), ("server_default", "SELECT 1"):
+                for opening in (transaction.atomic, nullcontext):
+                    assert elsewhere(read, using, opening, setting) == 0
+        assert self.price() == 3
 
     def test_an_old_snapshot_is_not_shared(self):
         with self.atomic():
