@@ -7,14 +7,23 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
 pytest.importorskip("sqlalchemy")
 
-from sqlalchemy import create_engine, text
+from sqlalchemy import ForeignKey, create_engine, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    Session,
+    mapped_column,
+    relationship,
+    scoped_session,
+    sessionmaker,
+)
 
 from cacheservice import Client, SyncClient
 from cacheservice.contrib import removals
@@ -37,6 +46,13 @@ class Product(Base):
     price: Mapped[int]
 
 
+class Visit(Base):
+    __tablename__ = "visits"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    product_name: Mapped[str | None] = mapped_column(ForeignKey("products.name"))
+    product: Mapped[Product] = relationship()
+
+
 @dataclass
 class Shop:
     sessions: sessionmaker[Session]
@@ -47,6 +63,16 @@ class Shop:
     def price_elsewhere(self) -> int:
         with self.sessions() as session:
             return self.price(session, "tea")
+
+    def new_function(self, query: Callable[..., Any]) -> Callable[..., Any]:
+        """Its key has never changed. An age errs on the safe side by the latency of a response."""
+
+        @self.cache.cached(uuid4().hex, ttl=600, ignore=["given", "query"])
+        def cached(session: Session, given: Any = None) -> int:
+            self.queries.append("new")
+            return query(session, given) if given else query(session)
+
+        return cached
 
     def change(self, price: int) -> None:
         with self.sessions.begin() as session:
@@ -76,6 +102,10 @@ def shop(request: pytest.FixtureRequest, node: str, tmp_path: Path) -> Iterator[
             cache.invalidate(session, KEY)
         yield made
     engine.dispose()
+
+
+def tea_price(session: Session) -> int:
+    return session.get_one(Product, "tea").price
 
 
 @pytest.mark.parametrize("how", ["unflushed", "flushed", "raw"])
@@ -112,12 +142,12 @@ def test_an_invalidation_after_the_commit_does_not_wait(shop: Shop) -> None:
 
 
 def test_transactions_that_only_read_fill_the_cache(shop: Shop) -> None:
-    scoped = scoped_session(shop.sessions)
+    scoped, price = scoped_session(shop.sessions), shop.new_function(tea_price)
     for _ in range(3):
         scoped.execute(text("SELECT 1"))
-        assert shop.price(scoped, "tea") == 3
+        assert price(scoped) == 3
         scoped.remove()
-    assert shop.queries == ["tea"]
+    assert shop.queries == ["new"]
 
 
 def test_an_object_that_the_session_had_is_not_shared(shop: Shop) -> None:
@@ -126,6 +156,97 @@ def test_an_object_that_the_session_had_is_not_shared(shop: Shop) -> None:
         shop.change(4)
         assert shop.price(session, "tea") == tea.price == 3
     assert shop.price_elsewhere() == 4
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        lambda session, _: session.scalars(select(Product)).one().price,
+        lambda session, _: session.get_one(Visit, 1).product.price,
+        lambda _, given: given[0].price,
+    ],
+    ids=["query", "relationship", "argument"],
+)
+@pytest.mark.parametrize("origin", ["transaction", "earlier transaction", "other session"])
+def test_no_way_to_an_old_object_stores_it(shop: Shop, query: Callable[..., int], origin: str) -> None:
+    @shop.cache.cached(KEY, ttl=600, ignore=["given", "query"])
+    def price(session: Session, given: Any) -> int:
+        return query(session, given)
+
+    with shop.sessions.begin() as session:
+        session.add(Visit(id=1, product_name="tea"))
+    with shop.sessions(expire_on_commit=False) as session:
+        tea = session.get_one(Product, "tea")
+        if origin == "earlier transaction":
+            session.commit()
+        elif origin == "other session":
+            session.close()
+        shop.change(4)
+        session.add(tea)
+        assert price(session, [tea] if "given" in query.__code__.co_varnames else None) == 3
+    assert shop.price_elsewhere() == 4
+
+
+@pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
+def test_objects_that_a_function_does_not_use_give_it_no_age(shop: Shop) -> None:
+    with shop.sessions() as session:
+        session.add(visit := Visit(id=1))
+        session.commit()
+        assert visit.id == 1
+        shop.change(4)
+        assert (shop.price(session, "tea"), shop.price_elsewhere(), shop.queries) == (4, 4, ["tea"])
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+def test_sessions_that_change_other_tables_fill_the_cache_and_get_hits(shop: Shop, flushes: bool) -> None:
+    price = shop.new_function(tea_price)
+    for _ in range(3):
+        with shop.sessions.begin() as session:
+            session.add(Visit())
+            if flushes:
+                session.flush()
+            assert price(session) == 3
+    assert shop.queries == ["new"]
+    with shop.sessions() as session:
+        session.get_one(Product, "tea").price = 0
+        if flushes:
+            session.flush()
+        assert price(session) == 0
+
+
+def test_a_session_sees_its_change_although_another_process_has_filled_the_cache(shop: Shop) -> None:
+    @shop.cache.cached(KEY)
+    def price(session: Session) -> int:
+        return tea_price(session)
+
+    assert shop.price_elsewhere() == 3
+    with shop.sessions() as session:
+        session.get_one(Product, "tea").price = 0
+        assert price(session) == 0
+
+
+@pytest.mark.parametrize("ending", ["commit", "rollback", "savepoint", "joined"])
+def test_a_load_after_a_write_is_stored_only_by_its_commit(shop: Shop, ending: str) -> None:
+    price, engine = shop.new_function(tea_price), shop.sessions.kw["bind"]
+    with engine.connect() as connection:
+        if ending == "joined":
+            connection.begin()
+        with Session(connection) as session:
+            session.execute(text("UPDATE products SET price = 3"))
+            savepoint = session.begin_nested()
+            session.execute(text("UPDATE products SET price = 4"))
+            assert price(session) == 4
+            {"rollback": session, "savepoint": savepoint}.get(ending, Session()).rollback()
+            session.commit()
+    with shop.sessions() as session:
+        assert (price(session), len(shop.queries)) == ((4, 1) if ending == "commit" else (3, 2))
+
+
+def test_a_loader_around_a_cached_function_shares_no_uncommitted_row(shop: Shop, node: str) -> None:
+    with SyncClient(node, timeout=10) as client, shop.sessions() as session:
+        session.get_one(Product, "tea").price = 0
+        assert client.get_or_load("page", lambda _: b"%d" % shop.price(session, "tea")) == b"0"
+        assert client.get("page") is None
 
 
 @pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
@@ -241,4 +362,13 @@ async def test_async_sessions(shop: Shop, node: str) -> None:
             assert await asyncio.gather(elsewhere(), elsewhere()) == [3, 3]
             cache.invalidate(session, KEY)
         assert (await elsewhere(), await elsewhere(), len(shop.queries)) == (4, 4, 3)
+
+        @cache.cached(key := uuid4().hex, ttl=600)
+        async def visits(session: AsyncSession) -> int:
+            return len((await session.scalars(select(Visit))).all())
+
+        async with sessions.begin() as session:
+            session.add(Visit())
+            assert (await visits(session), await client.get(key)) == (1, None)
+        assert await client.get(key) is not None
     await engine.dispose()
