@@ -71,6 +71,7 @@ nav:
           - guides/fastapi.md
           - guides/spring.md
           - SQLAlchemy: guides/sqlalchemy.md
+          - Database transactions: guides/transactions.md
           - guides/dogpile.md
           - Go: guides/go.md
           - guides/typescript.md

@@ -2,7 +2,8 @@
 
 Nothing here sends a statement on the application's connection, or changes how a transaction ends. The hooks
 tell a `Transaction` each statement. A loader's `Reads` collect the transactions that it has used, and so say
-how old its value may be, and whether it has to wait for a commit. docs/design/loading.md has the rules.
+how old its value may be, and whether it has to wait for a commit. The rules are in
+docs/guides/transactions.md.
 
 - statements.py: what the text of a statement says, with the functions of functions.py.
 - isolation.py: which rows a connection sees.
