@@ -17,8 +17,10 @@ from cacheservice import SyncClient
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.driver.v1 import driver_pb2, driver_pb2_grpc
 from cacheservice.testing import NodeProcess, ProcessCluster
+from cacheservice.wire.ages import with_age
 from tests.e2e.load import Load
 from tests.e2e.processes import PATIENT, settled
+from tests.stubs import cache_stub
 from tests.unit.server.uncached import report_of
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -161,6 +163,30 @@ def test_a_node_of_the_baseline_refuses_a_report_of_uncached_calls_and_nothing_e
         assert send_batch(new, keys[new.node_id]) == []
         assert [each.calls for usage in new.stats().namespaces for each in usage.uncached] == [1]
         assert not re.search("ERROR|lease_token", old.log.read_text() + new.log.read_text())
+
+
+def test_a_node_of_the_baseline_stores_no_fill_with_an_age_and_ignores_a_repeated_deletion(
+    tmp_path, baseline
+):
+    def stored_and_spared(node, key):
+        with grpc.insecure_channel(node.address) as channel:
+            stub = cache_stub(channel)
+            token = stub.Get(driver_pb2.GetRequest(key=key, lease=driver_pb2.LeaseOptions())).lease_token
+            filled = stub.Set(driver_pb2.SetRequest(key=key, value=b"row", lease_token=with_age(token, 1)))
+            stub.Set(driver_pb2.SetRequest(key=key, value=b"session"))
+            stub.Delete(driver_pb2.DeleteRequest(key=key, if_version=1, loaded_within_seconds=60))
+            return filled.stored, stub.Get(driver_pb2.GetRequest(key=key)).value == b"session"
+
+    with ProcessCluster(1, *PATIENT, source=baseline, folder=tmp_path) as cluster:
+        old, new = cluster.running[0], cluster.add("new")
+        ring, keys = ring_of(settled(cluster).running[0].topology()), [f"user:{each}" for each in range(50)]
+        of_old, of_new = (
+            [key for key in keys if ring.owners(key, 1)[0] == each.node_id] for each in (old, new)
+        )
+        assert stored_and_spared(old, of_old[0]) == (False, True)
+        assert stored_and_spared(new, of_old[1]) == (False, True)
+        assert stored_and_spared(old, of_new[0])[1]
+        assert stored_and_spared(new, of_new[1]) == (True, True)
 
 
 def test_the_snapshots_and_journals_of_the_baseline_are_restored(tmp_path: Path, baseline: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from itertools import batched
 from typing import Any
 
 import grpc
@@ -132,3 +133,19 @@ async def test_patterns_find_entries_and_running_loads_on_all_nodes(
     for invalid in (pb.ScanRequest(patterns=["*"] * 5), pb.ScanRequest(patterns=["*"], page_token="x")):
         with pytest.raises(grpc.aio.AioRpcError, match="INVALID_ARGUMENT"):
             await stub.Scan(invalid)
+
+
+async def test_tags_narrow_a_scan_with_patterns(two):
+    stub = cache_stub(two[0][0])
+    tagged = {f"{namespace}:{number}": f"t{number % 3}" for namespace in "ab" for number in range(900)}
+    for keys in batched(tagged, 600, strict=True):
+        requests = [driver_pb2.SetRequest(key=key, value=b"v", tags=[tagged[key]]) for key in keys]
+        await stub.BatchSet(driver_pb2.BatchSetRequest(requests=requests))
+    request, found = pb.ScanRequest(patterns=[""], tags=["t0", "t2", "unused"], page_size=50), Counter()
+    while request.page_token or not found:
+        response = await stub.Scan(request)
+        found.update(entry.key for entry in response.entries)
+        request.page_token = response.next_page_token
+    assert found == Counter(key for key, tag in tagged.items() if tag != "t1")
+    with pytest.raises(grpc.aio.AioRpcError, match="at least one in a scan with tags"):
+        await stub.Scan(pb.ScanRequest(tags=["t0"]))

@@ -450,6 +450,18 @@ async def test_a_scan_counts_each_entry_that_it_lists(
             await read_once(web, "product:1")
 
 
+async def test_a_scan_by_tag_needs_the_right_to_invalidate_and_lists_only_readable_keys(start, identity):
+    server, request = await start(), pb.ScanRequest(patterns=[""], tags=["product:all"])
+    async with Client(address_of(server), tls=identity("anna.test"), timeout=20) as anna:
+        for key in ("product:1", "salary:1"):
+            await anna.set(key, b"", tags=["product:all"])
+    async with Client(address_of(server), tls=identity("shop.test"), timeout=20) as shop:
+        assert [entry.key for entry in (await shop.scan_page(request)).entries] == ["product:1"]
+    async with Client(address_of(server), tls=identity("token of web"), timeout=20) as web:
+        with pytest.raises(PermissionDenied):
+            await web.scan_page(request)
+
+
 async def test_a_page_of_an_export_stays_within_the_rate(
     start: Start, identity: Callable[[str], Tls], rules: Path
 ) -> None:
