@@ -175,7 +175,7 @@ def test_a_node_of_the_baseline_stores_no_fill_with_an_age_and_ignores_a_repeate
             filled = stub.Set(driver_pb2.SetRequest(key=key, value=b"row", lease_token=with_age(token, 1)))
             stub.Set(driver_pb2.SetRequest(key=key, value=b"session"))
             stub.Delete(driver_pb2.DeleteRequest(key=key, if_version=1, loaded_within_seconds=60))
-            return filled.stored, stub.Get(driver_pb2.GetRequest(key=key)).value == b"session"
+            return filled.version > 0, stub.Get(driver_pb2.GetRequest(key=key)).value == b"session"
 
     with ProcessCluster(1, *PATIENT, source=baseline, folder=tmp_path) as cluster:
         old, new = cluster.running[0], cluster.add("new")
