@@ -1392,6 +1392,7 @@ class ScanRequest(_message.Message):
     PATTERNS_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
     TAGS_FIELD_NUMBER: _builtins.int
+    LOADED_WITHIN_SECONDS_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     """Only keys that start with this; empty means all."""
     page_size: _builtins.int
@@ -1402,6 +1403,10 @@ class ScanRequest(_message.Message):
     """Send the values too."""
     read_only: _builtins.bool
     """True if the caller will delete nothing because of this scan, as in a backup. Replicas then drop no entries."""
+    loaded_within_seconds: _builtins.float
+    """Not 0: a scan with `patterns` may leave out the entries that no loader has stored within so many seconds. For the
+    last minute, a node can then usually respond without looking at its other entries.
+    """
     @_builtins.property
     def patterns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 4 glob patterns as in Redis, of up to 6,144 bytes each. With any, the scan finds what to delete in order to
@@ -1425,10 +1430,11 @@ class ScanRequest(_message.Message):
         patterns: _abc.Iterable[_builtins.str] | None = ...,
         read_only: _builtins.bool = ...,
         tags: _abc.Iterable[_builtins.str] | None = ...,
+        loaded_within_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_values", b"include_values", "page_size", b"page_size", "page_token", b"page_token", "patterns", b"patterns", "prefix", b"prefix", "read_only", b"read_only", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_values", b"include_values", "loaded_within_seconds", b"loaded_within_seconds", "page_size", b"page_size", "page_token", b"page_token", "patterns", b"patterns", "prefix", b"prefix", "read_only", b"read_only", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

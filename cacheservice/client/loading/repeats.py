@@ -60,10 +60,12 @@ class Repeats:
 
 
 class _Patterns:
-    def __init__(self, since: float) -> None:
+    def __init__(self, *, is_gradual: bool) -> None:
         self.tags, self.prefixes = NameSet(), NameSet()
-        self.since = since
-        """The `real_time` from which loaded values are removed."""
+        self.began = real_time()
+        """What was loaded earlier is covered by the first call."""
+        self.removed_since = self.began if is_gradual else -inf
+        """A gradual flush removes the older entries in its own time."""
 
 
 class _Deletions(PendingWork):
@@ -74,8 +76,7 @@ class _Deletions(PendingWork):
         self._patterns: dict[bool, _Patterns] = {}
 
     def patterns(self, over: float) -> _Patterns:
-        """A gradual flush removes the older entries in its own time."""
-        return self._patterns.setdefault(over > 0, _Patterns(real_time() if over else -inf))
+        return self._patterns.setdefault(over > 0, _Patterns(is_gradual=over > 0))
 
     def apply(self) -> None:
         try:
@@ -106,22 +107,24 @@ class _Deletions(PendingWork):
         for patterns in self._patterns.values():
             for tags in patterns.tags.parts(MAX_INVALIDATED_TAGS):
                 # A node that ignores the tags finds no key with the empty pattern.
-                yield partial(_delete_listed, host, ScanRequest(patterns=[""], tags=tags), patterns.since)
+                yield partial(_delete_listed, host, ScanRequest(patterns=[""], tags=tags), patterns)
             for prefix in patterns.prefixes:
                 request = ScanRequest(prefix=prefix_of(prefix), patterns=["*"])
                 matches = filter_of(prefix).has_shape if has_filter(prefix) else bool
-                yield partial(_delete_listed, host, request, patterns.since, matches)
+                yield partial(_delete_listed, host, request, patterns, matches)
 
 
 async def _delete_listed(
-    host: LoadHost, request: ScanRequest, since: float, matches: Callable[[str], bool] = bool
+    host: LoadHost, request: ScanRequest, patterns: _Patterns, matches: Callable[[str], bool] = bool
 ) -> None:
     # Without `read_only`, full nodes would compare all their entries with their replicas'.
     request.page_size, request.read_only = PAGE_SIZE, True
     unlisted = set[str]()
     while True:
+        request.loaded_within_seconds = _seconds_from(patterns.began)
         page = await host.scan_page(request)
-        await _delete_loaded(host, [*filter(matches, {entry.key for entry in page.entries})], since)
+        keys = [*filter(matches, {entry.key for entry in page.entries})]
+        await _delete_loaded(host, keys, patterns.removed_since)
         unlisted.update(page.unreachable)
         request.page_token = page.next_page_token
         if not request.page_token:
@@ -131,8 +134,13 @@ async def _delete_listed(
 
 
 async def _delete_loaded(host: LoadHost, keys: list[str], since: float) -> None:
-    seconds = min(real_time() - since + TRANSIT_SECONDS, MAX_TTL_SECONDS)
+    seconds = _seconds_from(since)
     requests = [DeleteRequest(key=key, if_version=1, loaded_within_seconds=seconds) for key in keys]
     for result in await host.execute_many([RpcOperation(each.key, each) for each in requests]):
         if isinstance(result, CacheServiceError):
             raise result
+
+
+def _seconds_from(time: float) -> float:
+    """Returns a duration that reaches back to that `real_time` whenever a node gets it."""
+    return min(real_time() - time + TRANSIT_SECONDS, MAX_TTL_SECONDS)

@@ -117,7 +117,7 @@ class _UncachedReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Uncach
     UNCACHED_REASON_OTHER_TEMPLATE: _UncachedReason.ValueType  # 4
     """Its key also matches another template."""
     UNCACHED_REASON_CLOSURE: _UncachedReason.ValueType  # 5
-    """The cached function encloses values that its key does not name."""
+    """Its result may depend on what the key leaves out: a function's enclosed values, a request's fields, or a header."""
     UNCACHED_REASON_UNSTORABLE: _UncachedReason.ValueType  # 6
     """The result cannot be encoded, is too large, or was refused by a node."""
     UNCACHED_REASON_LOST_LEASE: _UncachedReason.ValueType  # 7
@@ -143,7 +143,7 @@ UNCACHED_REASON_NO_TENANT: UncachedReason.ValueType  # 3
 UNCACHED_REASON_OTHER_TEMPLATE: UncachedReason.ValueType  # 4
 """Its key also matches another template."""
 UNCACHED_REASON_CLOSURE: UncachedReason.ValueType  # 5
-"""The cached function encloses values that its key does not name."""
+"""Its result may depend on what the key leaves out: a function's enclosed values, a request's fields, or a header."""
 UNCACHED_REASON_UNSTORABLE: UncachedReason.ValueType  # 6
 """The result cannot be encoded, is too large, or was refused by a node."""
 UNCACHED_REASON_LOST_LEASE: UncachedReason.ValueType  # 7

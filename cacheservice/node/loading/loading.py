@@ -22,6 +22,7 @@ from cacheservice.clock import Clock
 from cacheservice.node.loading.leases import EARLIEST_LOADS, MAX_SHARED_BYTES, Leases, version_in
 from cacheservice.node.loading.load_limits import LoadLimit, LoadLimits
 from cacheservice.node.loading.origins import OriginFigures
+from cacheservice.node.loading.recent_loads import RecentLoads
 from cacheservice.node.loading.settling import Settling
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Namespaces
@@ -108,6 +109,7 @@ class Loading:
         self._leases = Leases(clock, random, next_version, range_tombstones, budgets, namespaces)
         self._origins = self._leases.origins
         self._last_changes = self._leases.last_changes
+        self._recent = RecentLoads(clock, budgets)
         self._aged_version = 0
         """The version of the latest fill with an age. It copies the origin, and so counts as no change."""
         self._limits = LoadLimits(namespaces, lambda policy: policy.max_loads_per_second)
@@ -274,6 +276,8 @@ class Loading:
             began = leases.running_since(key) if policy.load_wait_ms else []
             load_ms, is_load = max(1, self._clock.now_ms() - began[-1]) if began else 0, len(began) > 0
         entry.load_ms = entry.load_ms or load_ms
+        if load_ms:
+            self._recent.add(key)
         if is_load and not (entry.stale_if_error_ms or entry.absent):
             entry.stale_if_error_ms = policy.fallback_ms
 
@@ -335,6 +339,10 @@ class Loading:
         """Returns the keys that have a `leased_version`."""
         return self._leases.leased_keys()
 
+    def loaded_within(self, duration_ms: int) -> list[str] | None:
+        """Returns the keys for which a load has stored an entry in that time; None if not all are known."""
+        return self._recent.within(duration_ms)
+
     def listed_for_deletion(self, prefix: str, tags: Sequence[str]) -> None:
         """Outdates the loads that a listing cannot name: those with tags, and those without a lease yet."""
         for tag in tags:
@@ -395,13 +403,14 @@ class Loading:
         self._settling.term_began(is_holder, has_gap=may_have_split or not is_unbroken)
         self._settling.primaries_changed(was_primary, has_gap=not (is_first or is_unbroken))
         self._last_changes.term_began(was_primary, has_gap=is_first or may_have_split or not is_unbroken)
+        self._recent.term_began()
         self._leases.keep_only(lambda key: is_unbroken and is_primary(key))
         self.borrows = has_other_members and len(self._origins.limited) > 0
         self._origins.term_began(borrows=has_other_members, is_unbroken=is_unbroken)
 
     def maintain(self) -> bool:
         """Forgets some loads whose time is over; returns whether there may be more. Call it regularly."""
-        return self._leases.maintain()
+        return self._leases.maintain() | self._recent.expire()
 
     # For operators
 

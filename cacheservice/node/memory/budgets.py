@@ -39,6 +39,7 @@ The tables share a sixth of max_memory. The times of the last changes take a fix
     completion records       older retries get OUTCOME_UNKNOWN
     leases                   the load stores nothing
     loaded values            the callers that waited load themselves (at most 12 MiB)
+    recent loads             a scan for them looks at all entries (4 MiB)
     unstored, delayed loads  a key that was paused is loaded again (4 MiB each)
     redis watches            EXEC replies nil if its WATCH found the key missing (8 MiB)
     open, used cursors       an HSCAN, SSCAN or ZSCAN starts over (4 and 1 MiB)

@@ -319,8 +319,9 @@ class ClusterScan:
         matches = _matcher(request) if request.patterns else None
         if not request.read_only:
             orphans.before_page(prefix)
+        tags, loaded_ms = request.tags[:], decode.loaded_within_ms(request)
         page.following = await listing.fill(
-            page.found, prefix, term, position, rows, self._max_bytes, matches, request.tags[:]
+            page.found, prefix, term, position, rows, self._max_bytes, matches, tags, loaded_ms
         )
         if not request.read_only:
             await orphans.await_in_flight(prefix)
@@ -333,6 +334,7 @@ def _matcher(request: ScanRequest) -> Callable[[str], bool]:
         raise InvalidArgument.of("patterns", f"at most {MAX_PATTERNS}", str(len(request.patterns)))
     if request.include_values:
         raise InvalidArgument.of("include_values", "false with patterns", "true")
+    decode.loaded_within_ms(request)
     if request.tags:  # The store's index finds them.
         prefix: str = request.prefix
         return lambda key: key.startswith(prefix)

@@ -2739,9 +2739,12 @@ type ScanRequest struct {
 	ReadOnly bool `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	// Up to 1,000 tags. A scan with `patterns` then ignores those, and finds the readable keys whose entries have one of
 	// the tags. Values with such a tag that are being loaded will not be stored, so it needs the right to invalidate them.
-	Tags          []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Tags []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
+	// Not 0: a scan with `patterns` may leave out the entries that no loader has stored within so many seconds. For the
+	// last minute, a node can then usually respond without looking at its other entries.
+	LoadedWithinSeconds float64 `protobuf:"fixed64,8,opt,name=loaded_within_seconds,json=loadedWithinSeconds,proto3" json:"loaded_within_seconds,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ScanRequest) Reset() {
@@ -2821,6 +2824,13 @@ func (x *ScanRequest) GetTags() []string {
 		return x.Tags
 	}
 	return nil
+}
+
+func (x *ScanRequest) GetLoadedWithinSeconds() float64 {
+	if x != nil {
+		return x.LoadedWithinSeconds
+	}
+	return 0
 }
 
 // A page of entries.
@@ -3628,7 +3638,7 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\fover_seconds\x18\x02 \x01(\x01R\voverSeconds\"V\n" +
 	"\x18InvalidatePrefixResponse\x12\x18\n" +
 	"\aremoved\x18\x01 \x01(\x04R\aremoved\x12 \n" +
-	"\vunreachable\x18\x02 \x03(\tR\vunreachable\"\xd5\x01\n" +
+	"\vunreachable\x18\x02 \x03(\tR\vunreachable\"\x89\x02\n" +
 	"\vScanRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
@@ -3637,7 +3647,8 @@ const file_cacheservice_v1_cache_proto_rawDesc = "" +
 	"\x0einclude_values\x18\x04 \x01(\bR\rincludeValues\x12\x1a\n" +
 	"\bpatterns\x18\x05 \x03(\tR\bpatterns\x12\x1b\n" +
 	"\tread_only\x18\x06 \x01(\bR\breadOnly\x12\x12\n" +
-	"\x04tags\x18\a \x03(\tR\x04tags\"\x8e\x01\n" +
+	"\x04tags\x18\a \x03(\tR\x04tags\x122\n" +
+	"\x15loaded_within_seconds\x18\b \x01(\x01R\x13loadedWithinSeconds\"\x8e\x01\n" +
 	"\fScanResponse\x124\n" +
 	"\aentries\x18\x01 \x03(\v2\x1a.cacheservice.v1.EntryInfoR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12 \n" +

@@ -174,7 +174,7 @@ const (
 	UncachedReason_UNCACHED_REASON_NO_TENANT UncachedReason = 3
 	// Its key also matches another template.
 	UncachedReason_UNCACHED_REASON_OTHER_TEMPLATE UncachedReason = 4
-	// The cached function encloses values that its key does not name.
+	// Its result may depend on what the key leaves out: a function's enclosed values, a request's fields, or a header.
 	UncachedReason_UNCACHED_REASON_CLOSURE UncachedReason = 5
 	// The result cannot be encoded, is too large, or was refused by a node.
 	UncachedReason_UNCACHED_REASON_UNSTORABLE UncachedReason = 6

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Callable
 from itertools import batched
@@ -149,3 +150,30 @@ async def test_tags_narrow_a_scan_with_patterns(two):
     assert found == Counter(key for key, tag in tagged.items() if tag != "t1")
     with pytest.raises(grpc.aio.AioRpcError, match="at least one in a scan with tags"):
         await stub.Scan(pb.ScanRequest(tags=["t0"]))
+
+
+async def test_a_scan_for_recent_loads_finds_them_without_the_other_entries(two):
+    stub, loaded = cache_stub(two[0][0]), {f"item:loaded{number}" for number in range(20)}
+
+    async def listed(seconds):
+        request = pb.ScanRequest(
+            prefix="item:", patterns=["*"], page_size=1_000, loaded_within_seconds=seconds
+        )
+        response = await stub.Scan(request)
+        assert not response.next_page_token
+        return {entry.key for entry in response.entries}
+
+    async def is_short():  # Once the term is older than that.
+        return not await listed(0.2)
+
+    await until(is_short)
+    began = time.monotonic()
+    for key in (*loaded, "other:loaded"):
+        miss = await stub.Get(driver_pb2.GetRequest(key=key, lease=driver_pb2.LeaseOptions()))
+        await stub.Set(driver_pb2.SetRequest(key=key, value=b"v", lease_token=miss.lease_token))
+
+    async def has_only_loads():  # A request that is slow on its way reaches back less far.
+        return await listed(time.monotonic() - began + 0.2) == loaded
+
+    await until(has_only_loads)
+    assert await listed(3_600) == {*loaded, *KEYS}

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from cacheservice.key_filters import Field, with_shapes
+from cacheservice.node.loading.recent_loads import KEPT_MS
 from cacheservice.node.namespaces import NamespacePolicy
 from cacheservice.node.operations import (
     BLANK_TICKET,
@@ -197,3 +198,26 @@ def test_a_repeat_voids_a_running_load_and_no_later_one(at, outdate):
     outdate(at)
     assert not fill(at, 0, token=token)
     assert fill(at, 0)
+
+
+def test_recent_loads_are_known_until_some_are_dropped_or_a_term_begins(at):
+    assert fill(at, 0, "shop:old")
+    at.clock.advance(5_000)
+    assert fill(at, 0)
+    at.do(Set("shop:session", b"new"))
+    loading = at.shard.loading
+    assert (loading.loaded_within(4_000), loading.loaded_within(6_000)) == ([KEY], ["shop:old", KEY])
+    at.clock.advance(KEPT_MS - 1_000)
+    while loading.maintain():
+        pass
+    assert (loading.loaded_within(KEPT_MS), loading.loaded_within(KEPT_MS + 4_000)) == ([KEY], None)
+    take_over(at)
+    assert loading.loaded_within(1) is None
+
+
+def test_recent_loads_are_bounded(at):
+    for number in range(2_000):
+        at.clock.advance(1)
+        assert fill(at, 0, f"shop:{number:03000}")
+    assert at.shard.loading.loaded_within(2_000) is None
+    assert len(at.shard.loading.loaded_within(9)) == 10

@@ -286,6 +286,7 @@ export interface ScanRequest {
   patterns: string[];
   readOnly: boolean;
   tags: string[];
+  loadedWithinSeconds: number;
 }
 
 export interface ScanResponse {
@@ -2923,7 +2924,16 @@ export const InvalidatePrefixResponse: MessageFns<InvalidatePrefixResponse> = {
 };
 
 function createBaseScanRequest(): ScanRequest {
-  return { prefix: "", pageSize: 0, pageToken: "", includeValues: false, patterns: [], readOnly: false, tags: [] };
+  return {
+    prefix: "",
+    pageSize: 0,
+    pageToken: "",
+    includeValues: false,
+    patterns: [],
+    readOnly: false,
+    tags: [],
+    loadedWithinSeconds: 0,
+  };
 }
 
 export const ScanRequest: MessageFns<ScanRequest> = {
@@ -2948,6 +2958,9 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     }
     for (const v of message.tags) {
       writer.uint32(58).string(v!);
+    }
+    if (message.loadedWithinSeconds !== 0) {
+      writer.uint32(65).double(message.loadedWithinSeconds);
     }
     return writer;
   },
@@ -3021,6 +3034,14 @@ export const ScanRequest: MessageFns<ScanRequest> = {
             message.tags.push(reader.string());
             continue;
           }
+          case 8: {
+            if (tag !== 65) {
+              break;
+            }
+
+            message.loadedWithinSeconds = reader.double();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -3045,6 +3066,7 @@ export const ScanRequest: MessageFns<ScanRequest> = {
     message.patterns = object.patterns?.map((e) => e) || [];
     message.readOnly = object.readOnly ?? false;
     message.tags = object.tags?.map((e) => e) || [];
+    message.loadedWithinSeconds = object.loadedWithinSeconds ?? 0;
     return message;
   },
 };
