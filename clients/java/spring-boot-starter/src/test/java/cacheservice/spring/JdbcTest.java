@@ -8,9 +8,9 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import cacheservice.CacheClient;
-import cacheservice.CacheServiceException.OriginBusy;
-import cacheservice.EntryOptions;
-import cacheservice.ValueCodec;
+import cacheservice.driver.v1.DriverServiceGrpc;
+import cacheservice.driver.v1.GetRequest;
+import cacheservice.driver.v1.LeaseOptions;
 import cacheservice.spring.CachingTest.Style;
 import cacheservice.spring.shop.Shop;
 import com.zaxxer.hikari.HikariDataSource;
@@ -21,7 +21,6 @@ import java.sql.Connection;
 import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Statement;
-import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
@@ -492,12 +491,11 @@ class JdbcTest {
   void writersNeedPermitsToo() {
     connect(pool(postgres()));
     var limited = application.getBean(CacheManager.class).getCache("limited");
-    var client = application.getBean(CacheClient.class);
-    var impatient = EntryOptions.of(ValueCodec.text()).maxWait(Duration.ofMillis(100));
+    var node = DriverServiceGrpc.newBlockingStub(application.getBean(CacheClient.class).channel());
+    var other = GetRequest.newBuilder().setKey("limited:other").setLease(LeaseOptions.newBuilder());
     Callable<String> holdsThePermit =
         () -> {
-          assertThatThrownBy(() -> elsewhere(() -> client.claim("limited:other", impatient)))
-              .hasCauseInstanceOf(OriginBusy.class);
+          assertThat(node.get(other.build()).getLoadFailure().getMayWait()).isTrue();
           return "loaded";
         };
     var reserved = UUID.randomUUID();

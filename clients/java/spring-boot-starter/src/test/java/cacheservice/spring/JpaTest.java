@@ -37,6 +37,7 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.orm.jpa.SharedEntityManagerCreator;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.TransactionStatus;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
@@ -257,6 +258,24 @@ class JpaTest {
     transactions.setReadOnly(true);
     transactions.execute(_ -> catalog.nameFor(key, entities.find(Customer.class, 1L)));
     assertThat(shared()).isEqualTo("Ada");
+  }
+
+  @Test
+  void entitiesThatMayNeverHaveBeenCommittedAreNotStored() {
+    var sql = application.getBean(JdbcTemplate.class);
+    LongFunction<String> name = _ -> entities.find(Product.class, 1L).name;
+    Consumer<TransactionStatus> undone =
+        _ -> {
+          sql.execute("SAVEPOINT one; UPDATE product SET name = 'undone'");
+          name.apply(1);
+          sql.execute("ROLLBACK TO SAVEPOINT one");
+          assertThat(call(name)).isEqualTo("undone");
+        };
+    assertThat(afterRequest(false, _ -> transactions.executeWithoutResult(undone))).isNull();
+
+    transactions.setIsolationLevel(TransactionDefinition.ISOLATION_READ_UNCOMMITTED);
+    Consumer<Customer> dirtyRead = _ -> transactions.execute(_ -> name.apply(1));
+    assertThat(afterRequest(false, dirtyRead.andThen(_ -> call(name)))).isNull();
   }
 
   @Test

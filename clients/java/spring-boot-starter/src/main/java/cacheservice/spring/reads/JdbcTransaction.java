@@ -58,16 +58,28 @@ final class JdbcTransaction {
   /** After a failure, MySQL may have rolled back, and PostgreSQL will not commit. */
   synchronized void statementEnded(boolean hasFailed) {
     hasFailedLast = hasFailed;
-    setbacks += hasFailed ? 1 : 0;
+    if (hasFailed) {
+      setBack();
+    }
   }
 
   synchronized void rolledBackToSavepoint() {
     hasFailedLast = false;
-    setbacks++;
+    setBack();
   }
 
   synchronized void end(boolean commits) {
     state = commits && !hasFailedLast ? State.COMMITTED : State.LOST;
+    if (state == State.LOST) {
+      setBack();
+    }
+  }
+
+  private void setBack() {
+    setbacks++;
+    if (writes > 0) {
+      UncommittedRows.note();
+    }
   }
 
   /** It may wait for the pool's default, and so holds no lock meanwhile. */
@@ -76,6 +88,11 @@ final class JdbcTransaction {
     synchronized (this) {
       return level.orWorse(stated);
     }
+  }
+
+  /** Returns the worst level that was set for it, or else the best one. */
+  synchronized Isolation stated() {
+    return stated;
   }
 
   /** Returns null before the first statement. */

@@ -62,6 +62,10 @@ final class Pool {
     if (defaults == null) {
       awaitReader();
     }
+    return isolationSoFar();
+  }
+
+  Isolation isolationSoFar() {
     return defaults == null ? Isolation.UNCOMMITTED : defaults.isolation();
   }
 

@@ -73,7 +73,9 @@ final class SessionReads {
     boolean isInDoubt = !hasLookedUp && !reads.hasRunStatements() || wasCleared();
     boolean countsOld = hasUsedOld || isInDoubt && !old.isEmpty();
     if (countsOld) {
-      reads.readSince(SessionHistory.opened(session));
+      var opened = SessionHistory.opened(session);
+      reads.readSince(opened);
+      reads.restrict(UncommittedRows.wereReadSince(opened) ? Sharing.NEVER : Sharing.AT_ONCE);
     }
     var changes = new SessionChanges(session, reads);
     // Without a commit to come, what the method does to its own entities is part of its result.

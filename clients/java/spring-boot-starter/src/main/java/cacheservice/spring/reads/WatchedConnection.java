@@ -85,6 +85,10 @@ final class WatchedConnection implements QueryExecutionListener, MethodExecution
         case Control _ -> {}
       }
     }
+    var level = chosen == null ? pool.isolationSoFar() : chosen;
+    if (level.orWorse(current.stated()) == Isolation.UNCOMMITTED) {
+      UncommittedRows.note();
+    }
     if (current != transaction) {
       current.end(true);
     }
