@@ -47,7 +47,7 @@ class Transactions:
         if not OF_THREAD.transactions:
             return self._shared.get(key)
         if self.covers(key):
-            return self._own(key)
+            return self._read_own([key])[key]
         asked_at, data = real_time(), self._shared.get(key)
         self._note_read(key, data, asked_at)
         return data
@@ -55,13 +55,19 @@ class Transactions:
     def get_many(self, keys: list[str]) -> dict[str, bytes]:
         if not OF_THREAD.transactions:
             return self._shared.get_many(keys)
-        own = {key: self._own(key) for key in keys if self.covers(key)} if self._pending() else {}
+        own = self._read_own([*filter(self.covers, keys)]) if self._pending() else {}
         others = [key for key in keys if key not in own] if own else keys
         asked_at, found = real_time(), self._shared.get_many(others)
         if len(found) < len(others) or any(each.writes for each in OF_THREAD.transactions):
             for key in others:
                 self._note_read(key, found.get(key), asked_at)
         return found | {key: data for key, data in own.items() if data is not None} if own else found
+
+    def _read_own(self, keys: list[str]) -> dict[str, bytes | None]:
+        own = {key: self._own(key) for key in keys}
+        for writer in self._writers()[:1] if None in own.values() else ():
+            self._changes(writer).note_missed([key for key, data in own.items() if data is None])
+        return own
 
     def _own(self, key: str) -> bytes | None:
         """Returns the waiting value. A loader that uses it depends on the transaction."""
@@ -193,16 +199,19 @@ class Transactions:
         if is_retained:
             watches, writers = dict.fromkeys(values), writers[:1]
         else:  # With several writers, each commit changes what the right value is.
-            watches = self._watch(values) if len(writers) == 1 else dict.fromkeys(values, Watch())
+            changes = self._changes(writers[0])
+            watches = self._watch(values, changes) if len(writers) == 1 else dict.fromkeys(values, Watch())
             self.note_stored(values)
         for writer in writers:
             for key, data in values.items():
                 self._changes(writer).write(key, Write(data, ttl, watches[key], writer.savepoint))
 
-    def _watch(self, keys: Collection[str]) -> dict[str, Watch]:
-        """Keeps the watches of waiting values: a key has one lease at a time."""
-        earlier = ((key, self.waiting(key)) for key in keys)
-        kept = {key: write.watch for key, write in earlier if write and write.watch and any(write.watch)}
+    def _watch(self, keys: Collection[str], changes: PendingChanges) -> dict[str, Watch]:
+        """Keeps the watches of misses and of waiting values."""
+        earlier = (
+            (key, write.watch if (write := self.waiting(key)) else changes.missed.get(key)) for key in keys
+        )
+        kept = {key: each for key, each in earlier if each and any(each)}
         return kept | watch(self._shared, [key for key in keys if key not in kept])
 
     def note_stored(self, keys: Collection[str]) -> None:

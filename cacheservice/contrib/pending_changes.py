@@ -31,7 +31,7 @@ from cacheservice.v1.cache_pb2 import SET_OUTCOME_STORED
 from cacheservice.v1.explain_pb2 import ExplainRequest
 
 ADDED: Final = "django:add"
-"""The tag of the entries of `add`. They serve as locks and counters, and are no copies of rows."""
+"""The tag of the entries of `add` without model instances. They serve as locks and counters."""
 MAX_BYTES: Final = 64 * 1024 * 1024
 """Limit of the keys and values that wait for one commit. Further writes become deletions."""
 _WRITE_BYTES: Final = 400
@@ -70,6 +70,8 @@ class PendingChanges(PendingWork):
     def __init__(self, transaction: Transaction, shared: SharedClient, scope: str) -> None:
         self._transaction = transaction
         self.writes: dict[str, Write] = {}
+        self.missed: dict[str, Watch] = {}
+        """The watches of keys that the transaction has deleted and then read, for a `set` that follows."""
         self._shared, self._scope = shared, scope
         self._deleted = NameSet()
         self._patterns: dict[str, tuple[KeyPattern, Callable[[], object]]] = {}
@@ -99,6 +101,12 @@ class PendingChanges(PendingWork):
         if needed > MAX_BYTES:
             self._give_up(key)
 
+    def note_missed(self, keys: Collection[str]) -> None:
+        if len(self.missed) + len(keys) > _KEYS_PER_CALL:
+            self.missed.clear()
+        if unwatched := [key for key in keys if key not in self.missed][:_KEYS_PER_CALL]:
+            self.missed |= watch(self._shared, unwatched)
+
     def note_stored(self, key: str) -> None:
         """Notes that the transaction has replaced whatever it did to the key before."""
         self._take(key)
@@ -113,6 +121,7 @@ class PendingChanges(PendingWork):
 
     def note_deleted_matching(self, pattern: KeyPattern, delete: Callable[[], object]) -> None:
         self.note_deleted(list(filter(pattern.matches, self.writes)))
+        self.missed.clear()
         rewritten, self._rewritten = self._rewritten, NameSet()
         self._rewritten.update(filterfalse(pattern.matches, rewritten))
         self._patterns[pattern.text] = pattern, delete
@@ -137,6 +146,7 @@ class PendingChanges(PendingWork):
         write = self.writes.pop(key, _NOTHING)
         self._bytes -= _size(key, write)
         self._loaded.discard(key)
+        self.missed.pop(key, None)
         return write
 
     def _give_up(self, key: str) -> None:
