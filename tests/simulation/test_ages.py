@@ -9,7 +9,7 @@ from cacheservice.node.operations import Get, GetOutcome, Set
 from tests.simulation.loaders import HOUR_MS, Caller, Origin
 from tests.simulation.marks import in_simulation
 from tests.simulation.scenarios import call
-from tests.simulation.test_settling import KEYS, cluster, inject
+from tests.simulation.takeovers import KEYS, cluster, inject
 from tests.simulation.virtual_time import run
 
 pytestmark = pytest.mark.slow
