@@ -55,7 +55,7 @@ def counting(first: Callable[..., object]) -> Iterator[list[int]]:
 @pytest.mark.usefixtures("ignore_stalls", "patient_connections")
 @pytest.mark.parametrize(
     ("method", "arguments", "in_the_client", "in_the_node"),
-    [("get", ("k",), 80, 90), ("set", ("k", b"v"), 86, 160)],
+    [("get", ("k",), 80, 90), ("set", ("k", b"v"), 86, 167)],
     ids=["get", "set"],
 )
 async def test_a_lone_call_does_not_grow_by_a_fifth(

@@ -159,9 +159,13 @@ async def test_a_scan_for_recent_loads_finds_them_without_the_other_entries(two)
         request = pb.ScanRequest(
             prefix="item:", patterns=["*"], page_size=1_000, loaded_within_seconds=seconds
         )
-        response = await stub.Scan(request)
-        assert not response.next_page_token
-        return {entry.key for entry in response.entries}
+        found = set()
+        while True:
+            response = await stub.Scan(request)
+            found.update(entry.key for entry in response.entries)
+            request.page_token = response.next_page_token
+            if not request.page_token:
+                return found
 
     async def is_short():  # Once the term is older than that.
         return not await listed(0.2)

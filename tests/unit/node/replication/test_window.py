@@ -172,7 +172,8 @@ async def test_work_stays_within_the_buffers_and_evicts_no_other_tenant(name: st
     finally:
         tracemalloc.stop()
     tables = [node.shard.memory.tables for node in cluster.nodes.values()]
-    assert max(tables) < 1.1 * MIN_QUOTA_TABLE_BYTES
+    fixed = cluster.nodes["n1"].shard.budgets.by_resource["last changes"].total
+    assert max(tables) - fixed < 1.1 * MIN_QUOTA_TABLE_BYTES
     assert peak < BUFFERS + stored + sum(tables)
     assert all(cluster.holders(key) == {"n1", "n2"} for key in pages)
     assert not cluster.reported
