@@ -1,19 +1,21 @@
 """Hooks on all engines, which tell each connection's transaction its statements."""
 
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.util import await_only
 
 from cacheservice.client.transactions.isolation import StatedLevel
-from cacheservice.client.transactions.statements import Kind, Level, classify, level_named
+from cacheservice.client.transactions.statements import Kind, Level, Statement, classify, level_named
 from cacheservice.client.transactions.transaction import Transaction
 from cacheservice.contrib.sqlalchemy.tables import note_statement
 
 _INFO: Final = "cacheservice"
 
 _transactions: Final = WeakKeyDictionary[Connection, Transaction]()
+_autocommitting: Final = WeakSet[Connection]()
+"""Those whose writes are committed at once, until a statement begins a transaction."""
 _committing: Final = WeakKeyDictionary[Connection, Transaction]()
 
 
@@ -35,6 +37,8 @@ def _begin(connection: Connection, *, is_known: bool) -> Transaction:
     level = level_named(connection.get_execution_options().get("isolation_level") or "", default)
     stated = connection.info.get(_INFO) or connection.info.setdefault(_INFO, StatedLevel())
     transaction = _transactions[connection] = Transaction(lambda: level, stated, is_known=is_known)
+    is_autocommit = connection._is_autocommit_isolation()  # noqa: SLF001
+    (_autocommitting.add if is_autocommit else _autocommitting.discard)(connection)
     transaction.awaiter = await_only if connection.dialect.is_async else None
     return transaction
 
@@ -49,9 +53,20 @@ def _note_begin(connection: Connection, *_: object) -> None:
 @event.listens_for(Engine, "before_cursor_execute")
 def _note_statement(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
     if connection in _transactions or connection.in_transaction():
-        transaction_of(connection).run(classified := classify(statement))
+        transaction, classified = transaction_of(connection), classify(statement)
+        is_committed = connection in _autocommitting and _stays_in_autocommit(
+            connection, statement, classified
+        )
+        transaction.run(classified._replace(kind=Kind.READ, functions=()) if is_committed else classified)
         if classified.kind is Kind.READ:  # Not those of an autoflush.
             note_statement(statement)
+
+
+def _stays_in_autocommit(connection: Connection, text: str, statement: Statement) -> bool:
+    """SQLite's SAVEPOINT begins a transaction too, and so may any statement that is not understood."""
+    if not (statement.table or (statement.kind is Kind.READ and "savepoint" not in text.lower())):
+        _autocommitting.discard(connection)
+    return connection in _autocommitting
 
 
 @event.listens_for(Engine, "handle_error")

@@ -16,7 +16,8 @@ from cacheservice.contrib.removals import Outdated
 from cacheservice.contrib.sqlalchemy import connections
 from cacheservice.contrib.sqlalchemy.tables import ReadTables, changed_tables, note_statement, tables_of
 
-_INFO: Final = "cacheservice"
+_STATE: Final = "_cacheservice"
+"""An attribute of sessions. Applications copy their `info` to other sessions."""
 HAS_CHANGES: Final = "the session had changed objects that the function may use"
 
 type Remove = Callable[[Outdated, bool], None]
@@ -50,7 +51,7 @@ class SessionState:
 
 
 def state_of(session: Session) -> SessionState:
-    known: SessionState = session.info.get(_INFO) or session.info.setdefault(_INFO, SessionState())
+    known: SessionState = vars(session).get(_STATE) or vars(session).setdefault(_STATE, SessionState())
     return known
 
 
@@ -117,7 +118,7 @@ def reading(session: Session, tables: ReadTables, inputs: Iterable[object]) -> I
 
 @event.listens_for(Session, "after_transaction_create")
 def _forget_expired_objects(session: Session, transaction: SessionTransaction) -> None:
-    state = session.info.get(_INFO)
+    state = vars(session).get(_STATE)
     may_forget = transaction.parent is None and state is not None and state.objects_since < inf
     if may_forget and all(each.expired for each in session.identity_map.all_states()):
         state_of(session).objects_since = inf
@@ -146,7 +147,7 @@ def _note_commit(session: Session) -> None:
 @event.listens_for(Session, "after_transaction_end")
 def _end(session: Session, transaction: SessionTransaction) -> None:
     """Not `after_commit`, which also fires when a savepoint is released."""
-    if transaction.parent is not None or (state := session.info.get(_INFO)) is None:
+    if transaction.parent is not None or (state := vars(session).get(_STATE)) is None:
         return
     transactions, outdated, has_committed = state.transactions, state.outdated, state.has_committed
     has_lost_writes = not has_committed and any(each.writes for each in transactions.values())

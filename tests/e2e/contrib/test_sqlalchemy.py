@@ -242,6 +242,19 @@ def test_a_load_after_a_write_is_stored_only_by_its_commit(shop: Shop, ending: s
         assert (price(session), len(shop.queries)) == ((4, 1) if ending == "commit" else (3, 2))
 
 
+@pytest.mark.parametrize("begins", [False, True])
+def test_a_write_in_autocommit_is_committed_unless_a_statement_has_begun_a_transaction(shop, begins):
+    price, engine = shop.new_function(tea_price), shop.sessions.kw["bind"]
+    with Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
+        for statement in ["BEGIN"] * begins + ["UPDATE products SET price = 4"]:
+            session.execute(text(statement))
+        assert price(session) == 4
+        if begins:
+            session.execute(text("ROLLBACK"))
+    with shop.sessions() as session:
+        assert (price(session), len(shop.queries)) == ((3, 2) if begins else (4, 1))
+
+
 def test_a_loader_around_a_cached_function_shares_no_uncommitted_row(shop: Shop, node: str) -> None:
     with SyncClient(node, timeout=10) as client, shop.sessions() as session:
         session.get_one(Product, "tea").price = 0
