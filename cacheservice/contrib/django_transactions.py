@@ -49,7 +49,7 @@ class Transactions:
         if self.covers(key):
             return self._read_own([key])[key]
         asked_at, data = real_time(), self._shared.get(key)
-        self._note_read(key, data, asked_at)
+        self.note_read(key, data, asked_at)
         return data
 
     def get_many(self, keys: list[str]) -> dict[str, bytes]:
@@ -60,7 +60,7 @@ class Transactions:
         asked_at, found = real_time(), self._shared.get_many(others)
         if len(found) < len(others) or any(each.writes for each in OF_THREAD.transactions):
             for key in others:
-                self._note_read(key, found.get(key), asked_at)
+                self.note_read(key, found.get(key), asked_at)
         return found | {key: data for key, data in own.items() if data is not None} if own else found
 
     def _read_own(self, keys: list[str]) -> dict[str, bytes | None]:
@@ -77,7 +77,7 @@ class Transactions:
             note_transaction(each)
         return write.data
 
-    def _note_read(self, key: str, data: bytes | None, asked_at: float) -> None:
+    def note_read(self, key: str, data: bytes | None, asked_at: float) -> None:
         for each in OF_THREAD.transactions if self._is_enabled else ():
             if each.writes or (data is None and each.level() is Level.READ_UNCOMMITTED):
                 self._recent(each).note(key, data, asked_at)
@@ -115,12 +115,21 @@ class Transactions:
             if not self._is_enabled:
                 with Reads(is_hidden=True):
                     return loader(name)
-            began, data = real_time(), loader(name)  # It may write, as `get_or_create` does.
+            began, statements = real_time(), self._statements()
+            data = loader(name)  # It may write, as `get_or_create` does.
             for each in self._open():  # Even without a query, it may have used objects that were read before.
                 note_transaction(each)
-            return b"" if self._is_private() and self.hold(key, data, ttl, began) else data
+            is_queried = self._statements() != statements
+            return (
+                b""
+                if self._is_private() and self.hold(key, data, ttl, began, is_queried=is_queried)
+                else data
+            )
 
         return self._shared.load(key, load, ttl)
+
+    def _statements(self) -> int:
+        return sum(each.statements for each in self._open())
 
     def _is_private(self) -> bool:
         return any(each.writes or each.level() is Level.READ_UNCOMMITTED for each in self._open())
@@ -136,7 +145,9 @@ class Transactions:
         """Takes over the rows of an `add` as a loaded value, if they may be uncommitted and are missing."""
         return self._is_private() and self.get(key) is None and self.hold(key, data, ttl)
 
-    def hold(self, key: str, data: bytes, ttl: float, began: float | None = None) -> bool:
+    def hold(
+        self, key: str, data: bytes, ttl: float, began: float | None = None, *, is_queried: bool = True
+    ) -> bool:
         """Keeps a loaded value for the commit. Returns False outside a transaction.
 
         Its load `began` at that `real_time`; with None, at any time since the transaction's first statement.
@@ -157,7 +168,9 @@ class Transactions:
         if since == -inf:
             self._shared.count_uncached(key, Reason.TRANSACTION, cause)
         for owner in owners:
-            self._changes(owner).write(key, Write(data, ttl, Watch(), owner.savepoint, True, since))
+            self._changes(owner).write(
+                key, Write(data, ttl, Watch(), owner.savepoint, True, since, is_queried)
+            )
         return True
 
     # Writing
@@ -172,14 +185,16 @@ class Transactions:
         if all(map(_is_session, values)) or not self._is_private():
             return self._set_now(values, ttl)
         writers, is_retained = self._writers(), self._shared.is_retained(self._scope)
+        may_fill = not is_retained and all(each.began > -inf for each in writers)
         counts, others = {}, {}
         for key, data in values.items():
             reads = [self._recent(each).take(key) for each in writers or self._open()]
             missed_at = reads[0][2] if len(reads) == 1 else None
             if is_count and all(was_read for was_read, _, _ in reads) and is_count(key, reads[0][1]):
                 counts[key] = data
-            elif missed_at is not None and not (is_retained or self.covers(key)):
-                self.hold(key, data, ttl, missed_at)  # It fills a miss, and so replaces nothing.
+            elif missed_at is not None and may_fill and not self.covers(key):
+                # It replaces nothing. It may be a flag or a count, which must outlast later writes.
+                self.hold(key, data, ttl, missed_at, is_queried=False)
             else:
                 others[key] = data
         if not writers:

@@ -62,6 +62,8 @@ class Write:
     """A loaded value is merely dropped if it cannot be stored. Any other has outdated the key's entry."""
     since: float = -inf
     """For a loaded value that may be stored, the earliest `real_time` whose rows it may contain."""
+    is_queried: bool = False
+    """Whether a loader has made it with a query, so that the transaction's later writes may outdate it."""
 
 
 class PendingChanges(PendingWork):
@@ -78,8 +80,8 @@ class PendingChanges(PendingWork):
         """Each with the call that deletes all its keys."""
         self._rewritten = NameSet()
         """The keys that were stored at once after a pattern had deleted them."""
-        self._loaded: set[str] = set()
-        """The keys of the `writes` that have a `since`."""
+        self._queried: set[str] = set()
+        """The keys of the `writes` that `drop_loads` has yet to drop."""
         self._bytes = 0
 
     def has_deleted(self, key: str) -> bool:
@@ -97,7 +99,7 @@ class PendingChanges(PendingWork):
                 " use smaller transactions"
             )
         self.writes[key], self._bytes = write, needed
-        (self._loaded.add if write.since > -inf else self._loaded.discard)(key)
+        (self._queried.add if write.is_queried else self._queried.discard)(key)
         if needed > MAX_BYTES:
             self._give_up(key)
 
@@ -128,8 +130,8 @@ class PendingChanges(PendingWork):
 
     def drop_loads(self) -> None:
         """The transaction itself still sees them."""
-        loaded, self._loaded = self._loaded, set()
-        for key in loaded:
+        queried, self._queried = self._queried, set()
+        for key in queried:
             self._count_dropped(key, self.writes[key])
             self.writes[key].since = -inf
 
@@ -145,7 +147,7 @@ class PendingChanges(PendingWork):
     def _take(self, key: str) -> Write:
         write = self.writes.pop(key, _NOTHING)
         self._bytes -= _size(key, write)
-        self._loaded.discard(key)
+        self._queried.discard(key)
         self.missed.pop(key, None)
         return write
 
@@ -193,7 +195,7 @@ class PendingChanges(PendingWork):
         for key, write in puts.items():
             if write.watch is None:
                 shared.set_many({key: write.data}, write.ttl, scope)
-        loaded = ((key, self.writes[key]) for key in self._loaded)
+        loaded = ((key, write) for key, write in self.writes.items() if write.since > -inf)
         shared.store_held((key, write.data, write.ttl, write.since) for key, write in loaded)
 
     async def _delete_unless_rewritten(self, cache: Commands[bytes], keys: list[str]) -> int:

@@ -110,7 +110,9 @@ def enclosed_names(function: Callable[..., Any]) -> set[str]:
 
 
 def enclosed_values(function: Callable[..., Any]) -> Iterator[Any]:
-    return (value for _, value in _variables(function))
+    """Yields the values of its free variables and bound parameters."""
+    yield from (value for _, value in _variables(function))
+    yield from function.keywords.values() if isinstance(function, partial) else ()
 
 
 def _first_copy(identity: bytes) -> _First:

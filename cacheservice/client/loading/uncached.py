@@ -39,7 +39,7 @@ type Count = Callable[[str, Reason, str], None]
 _WORDS: Final = {
     Reason.TRANSACTION: (
         "they ran in a database transaction or session that may have had uncommitted changes",
-        "Call the cache before the first write or after the last, and commit the transaction",
+        "Call the cache before the first write, or after the commit",
     ),
     Reason.OLD_READS: (
         "their keys had changed since their transaction or session began to read",

@@ -15,7 +15,7 @@ docs/guides/transactions.md.
 import sys
 from types import ModuleType
 
-from cacheservice.client.transactions.transaction import IN_CONTEXT, Transaction
+from cacheservice.client.transactions.transaction import Transaction
 
 
 def follow_django() -> ModuleType | None:
@@ -28,8 +28,5 @@ def follow_django() -> ModuleType | None:
 
 
 def open_transactions() -> list[Transaction]:
-    """Returns Django's transactions of this thread, and of the one that waits for it in `async_to_sync`."""
-    if (django := follow_django()) is None:
-        return []
-    own: list[Transaction] = django.transactions()
-    return own + [each for each in IN_CONTEXT.get() if each.is_open and each not in own]
+    """Returns Django's transactions that the caller is in."""
+    return [] if (django := follow_django()) is None else django.open_transactions()

@@ -6,8 +6,9 @@ application's earlier hooks, and fails without autocommit. So a connection's own
 
 import re
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache, lru_cache, partial, wraps
+from itertools import islice
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -15,6 +16,7 @@ from django.conf import settings
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
+from django.db.models import Model, QuerySet
 
 from cacheservice.client.transactions.isolation import StatedLevel
 from cacheservice.client.transactions.reads import READS_UNCOMMITTED, is_in_loader, note_transaction, withhold
@@ -23,10 +25,9 @@ from cacheservice.client.transactions.statements import UNKNOWN, Kind, Level, St
 from cacheservice.client.transactions.transaction import IN_CONTEXT, Transaction
 
 MAX_SERVERS: Final = 1_000
-_UNSEEN: Final = frozenset(
-    ("callproc", "connection", "copy", "copy_expert", "copy_from", "copy_to", "executescript", "stream")
-)
-"""Attributes of a cursor through which statements run that `execute_wrappers` do not get."""
+_UNSEEN: Final = ("callproc", "copy", "copy_expert", "copy_from", "copy_to", "executescript", "stream")
+"""Methods of a cursor whose statements `execute_wrappers` do not get."""
+_MAX_PARTS: Final = 100
 _SAVEPOINT_NUMBER: Final = re.compile(r"\bs\d+_x(\d+)\b")
 _IN_ERROR: Final = 3
 """libpq's status of a transaction whose commit would be a rollback."""
@@ -195,15 +196,43 @@ def transactions() -> list[Transaction]:
     return [each for wrapper in wrappers if (each := _followed(wrapper).transaction()) is not None]
 
 
+def has_rows(value: Any, depth: int) -> bool:
+    """Whether the value is a model instance or a QuerySet, or has one near its start. It runs no query."""
+    kind = type(value)  # `isinstance` would evaluate a lazy object.
+    if issubclass(kind, Model | QuerySet):
+        return True
+    if not issubclass(kind, list | tuple | set | frozenset):
+        value = (value if issubclass(kind, dict) else getattr(value, "__dict__", {})).values()
+    return depth > 0 and any(has_rows(each, depth - 1) for each in list(islice(value, _MAX_PARTS)))
+
+
+def note_inputs(inputs: Iterable[Any]) -> None:
+    """A loader that is given model instances depends on the open transactions, even without a query."""
+    if (current := open_transactions()) and any(has_rows(each, 2) for each in inputs):
+        for each in current:
+            note_transaction(each)
+
+
+def open_transactions() -> list[Transaction]:
+    """Adds those of the thread that waits for this one in `async_to_sync`."""
+    own = transactions()
+    return own + [each for each in IN_CONTEXT.get() if each.is_open and each not in own]
+
+
 @cache
 def _observed(cursor_class: type[Any]) -> type[Any]:
-    """Returns a subclass of one of Django's cursor wrappers that takes each use of `_UNSEEN` for a write."""
+    """Returns a subclass of one of Django's cursor wrappers that takes each call of `_UNSEEN` for a write."""
 
     def unseen(name: str) -> property:
         def get(cursor: Any) -> Any:
             found = getattr(super(observed, cursor) if hasattr(cursor_class, name) else cursor.cursor, name)
-            _followed(cursor.db).run(UNKNOWN)
-            return found
+
+            @wraps(found)
+            def call(*arguments: Any, **keywords: Any) -> Any:  # Tracing libraries only look at attributes.
+                _followed(cursor.db).run(UNKNOWN)
+                return found(*arguments, **keywords)
+
+            return call
 
         return property(get, lambda cursor, value: setattr(cursor.cursor, name, value))
 

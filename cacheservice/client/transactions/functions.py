@@ -19,15 +19,15 @@ _AGGREGATES: Final = """
     total var_pop var_samp variance
 """
 _NUMBERS: Final = """
-    abs acos asin atan atan2 cbrt ceil ceiling cos cot degrees div exp floor ln log log10 log2 mod pi pow
-    power radians rand random round sign sin sqrt tan trunc width_bucket
+    abs acos asin atan atan2 bitand bitor bitxor cbrt ceil ceiling cos cot degrees div exp floor ln log log10
+    log2 mod pi pow power radians rand random round sign sin sqrt tan trunc width_bucket
 """
 _TEXTS: Final = """
     ascii btrim char_length character_length chr concat concat_ws decode encode field find_in_set format hex
-    initcap instr lcase left len length levenshtein locate lower lpad ltrim md5 octet_length overlay position
-    printf regexp_instr regexp_like regexp_match regexp_matches regexp_replace regexp_substr repeat replace
-    reverse right rpad rtrim sha1 sha2 sha224 sha256 sha384 sha512 soundex split_part starts_with strpos
-    substr substring substring_index translate trim ucase unaccent unhex unicode upper
+    hashtext initcap instr lcase left len length levenshtein locate lower lpad ltrim md5 octet_length ord
+    overlay position printf regexp_instr regexp_like regexp_match regexp_matches regexp_replace regexp_substr
+    repeat replace reverse right rpad rtrim sha1 sha2 sha224 sha256 sha384 sha512 soundex split_part
+    starts_with strpos substr substring substring_index translate trim ucase unaccent unhex unicode upper
 """
 _TIMES: Final = """
     age clock_timestamp convert_tz curdate current_date current_time current_timestamp curtime date date_add
@@ -58,6 +58,11 @@ _OTHERS: Final = """
     cast coalesce convert current_database current_schema current_setting database gen_random_uuid greatest if
     ifnull iif isnull least nullif nvl pg_sleep sleep typeof uuid version
 """
+_OF_SESSIONS: Final = """
+    get_lock pg_advisory_lock pg_advisory_lock_shared pg_advisory_unlock pg_advisory_unlock_shared
+    pg_advisory_xact_lock pg_advisory_xact_lock_shared pg_try_advisory_lock pg_try_advisory_lock_shared
+    pg_try_advisory_xact_lock pg_try_advisory_xact_lock_shared release_lock set_config
+"""
 _OF_DJANGO_FOR_SQLITE: Final = """
     django_date_extract django_date_trunc django_datetime_cast_date django_datetime_cast_time
     django_datetime_extract django_datetime_trunc django_format_dtdelta django_time_diff django_time_extract
@@ -65,7 +70,7 @@ _OF_DJANGO_FOR_SQLITE: Final = """
 """
 
 _ALL: Final = _KEYWORDS, _TYPES, _AGGREGATES, _NUMBERS, _TEXTS, _TIMES, _DOCUMENTS, _SEARCH, _OTHERS
-READ_ONLY: Final = {name for names in (*_ALL, _OF_DJANGO_FOR_SQLITE) for name in names.split()}
+READ_ONLY: Final = {name for names in (*_ALL, _OF_SESSIONS, _OF_DJANGO_FOR_SQLITE) for name in names.split()}
 
 
 def declare_read_only_functions(*names: str) -> None:

@@ -22,6 +22,7 @@ _WRITES: Final = re.compile(
     r"\b(?:insert|(?<!\bfor )(?<!\bkey )update|delete|merge|into|next value)\b|;\s*\S"
 )
 _CALL: Final = re.compile(r"(\b(?:as|with|recursive) )?(?<![\w$.\"`\]])([\w$.\"`\[\]]++)\s*\(")
+_COLUMNS_OF_CTE: Final = re.compile(r"\([^()]*+\)(?= as (?:(?:not )?materialized )?\( ?(?:select|values)\b)")
 _TARGET: Final = re.compile(
     r"(?:insert(?: or \w+| ignore)? into|update|delete from) (?:\S+\.)?[\"`]?(\w+)[\"`]?"
     r"(?: ?\(| values\b| default\b| (?:as )?(?:\w+ )?(?:set|where)\b|$)",
@@ -107,7 +108,7 @@ def _classify(sql: str) -> Statement:
         return statement._replace(level=Level.READ_UNCOMMITTED)
     if code.startswith("set transaction snapshot"):
         return statement._replace(level=Level.SNAPSHOT, imports_snapshot=True)
-    if not _SETS_ISOLATION.search(text if "set_config" in statement.functions else code):
+    if not _SETS_ISOLATION.search(text if "set_config" in code else code):
         return statement
     is_for_session = ";" in text.rstrip(";") or not _FOR_ONE_TRANSACTION.match(text)
     # Without a name, the level is a parameter or a number.
@@ -132,8 +133,11 @@ def _effect(word: str, code: str) -> Statement:
             return Statement(Kind.COMMIT)
         if word in ("rollback", "abort"):
             return Statement(Kind.ROLLBACK_TO_SAVEPOINT if " to " in code else Kind.ROLLBACK)
+    if word == "explain" and ";" not in code.rstrip("; ") and not re.search(r"\banaly[sz]e\b", code):
+        return Statement(Kind.READ)
     is_query = word in ("select", "with", "values", "show", "set", "savepoint", "release")
     if not is_query or code.startswith("set statement") or _WRITES.search(code):
         return UNKNOWN
-    called = {name.removeprefix("pg_catalog.") for before, name in _CALL.findall(code) if not before}
+    calls = _CALL.findall(_COLUMNS_OF_CTE.sub("", code) if word == "with" else code)
+    called = {name.removeprefix("pg_catalog.") for before, name in calls if not before}
     return Statement(Kind.READ, tuple(sorted(called - READ_ONLY)))

@@ -288,6 +288,50 @@ class Rules(Shop):
             cache.set("tea", 4)
         assert self.price() == 3
 
+    def test_a_counter_that_incr_has_not_found_survives_a_rollback(self):
+        for _ in range(3):
+            with self.rolled_back():
+                self.update(4)
+                try:
+                    cache.incr("failures")
+                except ValueError:
+                    cache.set("failures", 1)
+        assert cache.get("failures") == 3
+
+    def test_flags_and_values_without_a_query_outlast_a_second_write_of_the_table(self):
+        uncleared, flag, rate = caches["uncleared"], new_key(), new_key()
+        for ending, is_stored in (self.rolled_back, False), (self.atomic, True):
+            with ending():
+                self.update(4)
+                assert uncleared.get(flag) is None
+                self.query()
+                uncleared.set(flag, "used")
+                uncleared.get_or_set(rate, lambda: 1.1)
+                self.update(5)
+            assert uncleared.get_many([flag, rate]) == ({flag: "used", rate: 1.1} if is_stored else {})
+
+    def test_a_look_at_the_cursor_is_no_write(self):
+        key = new_key()
+        with self.atomic(), connections[self.using].cursor() as cursor:
+            assert cursor.connection
+            assert hasattr(cursor, "callproc")
+            caches["uncleared"].get_or_set(key, self.query)
+            assert elsewhere(lambda: caches["uncleared"].get(key)) == 3
+
+    def test_a_loader_depends_on_the_transaction_if_it_is_given_a_row(self):
+        client, prefix, row = self.enterContext(SyncClient(NODE, timeout=10)), new_key(), Row(pk=1)
+
+        @client.cached(prefix + ":{item.pk}")
+        def card(item) -> int:
+            return item.pk
+
+        with self.rolled_back():
+            self.update(4)
+            assert card(row) == card(item=row) == 1
+            client.get_or_load(f"{prefix}:enclosed", lambda _: b"%d" % row.pk)
+            client.get_or_load(f"{prefix}:rate", lambda _: b"1.1")
+        assert [entry.key for entry in client.scan(prefix)] == [f"{prefix}:rate"]
+
     def test_added_rows_wait_for_the_commit_and_locks_do_not(self):
         uncleared, rows, lock = caches["uncleared"], new_key(), new_key()
         for ending, is_stored in (self.rolled_back, False), (self.atomic, True):
