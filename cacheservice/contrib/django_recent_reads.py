@@ -1,44 +1,42 @@
 """Tells from a transaction's latest `get` calls what its next `set` means: a count, a fill, or neither."""
 
 import time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from cacheservice.client.transactions.transaction import PendingWork, Transaction
 
 MAX_BYTES: Final = 4 * 1024 * 1024
-"""Limit for each of the two tables. A full one begins anew."""
+"""Beyond it, the reads so far are forgotten."""
+MAX_NUMBER_BYTES: Final = 24
+"""Before a transaction's first write, longer values are not remembered: they are no counters."""
 _ROW_BYTES: Final = 200
 _PRESENT_SECONDS: Final = 60
+
+
+class Read(NamedTuple):
+    data: bytes | None
+    missed_at: float | None
+    """The `real_time` of a miss that no write has followed."""
 
 
 class RecentReads(PendingWork):
     def __init__(self, transaction: Transaction) -> None:
         self._transaction = transaction
-        self._found: dict[str, bytes | None] = {}
-        """What was read since the statement with the number `_statement`."""
-        self._missed_at: dict[str, float] = {}
-        """The `real_time` of each miss since the write with the number `_write`."""
-        self._statement = self._write = self._found_bytes = self._missed_bytes = 0
+        self._reads: dict[str, tuple[bytes | None, float, int]] = {}
+        self._bytes = 0
 
     def note(self, key: str, data: bytes | None, asked_at: float) -> None:
-        self._forget_older()
-        self._found[key] = data
-        self._found_bytes += _ROW_BYTES + len(key) + len(data or b"")
-        if data is None:
-            self._missed_at[key] = asked_at
-            self._missed_bytes += _ROW_BYTES + len(key)
+        self._bytes += _ROW_BYTES + len(key) + len(data or b"")
+        if self._bytes > MAX_BYTES:
+            self._reads, self._bytes = {}, 0
+        self._reads[key] = data, asked_at, self._transaction.writes
 
-    def _forget_older(self) -> None:
-        transaction = self._transaction
-        if self._statement != transaction.statements or self._found_bytes > MAX_BYTES:
-            self._found, self._found_bytes, self._statement = {}, 0, transaction.statements
-        if self._write != transaction.writes or self._missed_bytes > MAX_BYTES:
-            self._missed_at, self._missed_bytes, self._write = {}, 0, transaction.writes
-
-    def take(self, key: str) -> tuple[bool, bytes | None, float | None]:
-        """Returns whether the key was read since the last statement, with what, and when it has missed."""
-        self._forget_older()
-        return key in self._found, self._found.pop(key, None), self._missed_at.pop(key, None)
+    def take(self, key: str) -> Read | None:
+        """Returns the key's last read, once."""
+        if key not in self._reads:
+            return None
+        data, asked_at, writes = self._reads.pop(key)
+        return Read(data, asked_at if data is None and writes == self._transaction.writes else None)
 
 
 def is_count(old: Any, new: Any) -> bool:

@@ -13,7 +13,7 @@ from cacheservice.client.transactions.django import OF_THREAD, transactions
 from cacheservice.client.transactions.reads import READS_UNCOMMITTED, Reads, note_transaction
 from cacheservice.client.transactions.statements import Level
 from cacheservice.client.transactions.transaction import Transaction
-from cacheservice.contrib.django_recent_reads import RecentReads
+from cacheservice.contrib.django_recent_reads import MAX_NUMBER_BYTES, RecentReads
 from cacheservice.contrib.key_patterns import KeyPattern
 from cacheservice.contrib.pending_changes import PendingChanges, Watch, Write, is_added, watch
 from cacheservice.contrib.shared_client import SharedClient
@@ -58,13 +58,17 @@ class Transactions:
         own = self._read_own([*filter(self.covers, keys)]) if self._pending() else {}
         others = [key for key in keys if key not in own] if own else keys
         asked_at, found = real_time(), self._shared.get_many(others)
-        if len(found) < len(others) or any(each.writes for each in OF_THREAD.transactions):
-            for key in others:
-                self.note_read(key, found.get(key), asked_at)
+        has_written = any(each.writes for each in OF_THREAD.transactions)
+        for key in others:
+            if (data := found.get(key)) is None or has_written or len(data) <= MAX_NUMBER_BYTES:
+                self.note_read(key, data, asked_at)
         return found | {key: data for key, data in own.items() if data is not None} if own else found
 
     def _read_own(self, keys: list[str]) -> dict[str, bytes | None]:
         own = {key: self._own(key) for key in keys}
+        for key, data in own.items():
+            if (write := self.waiting(key)) is None or (write.is_load and not write.is_queried):
+                self.note_read(key, data, real_time())  # A count may begin with the default of `get_or_set`.
         for writer in self._writers()[:1] if None in own.values() else ():
             self._changes(writer).note_missed([key for key, data in own.items() if data is None])
         return own
@@ -79,7 +83,7 @@ class Transactions:
 
     def note_read(self, key: str, data: bytes | None, asked_at: float) -> None:
         for each in OF_THREAD.transactions if self._is_enabled else ():
-            if each.writes or (data is None and each.level() is Level.READ_UNCOMMITTED):
+            if each.writes or data is None or len(data) <= MAX_NUMBER_BYTES:
                 self._recent(each).note(key, data, asked_at)
 
     def _recent(self, transaction: Transaction) -> RecentReads:
@@ -139,7 +143,8 @@ class Transactions:
         if is_constant and not (self._writers() or self.covers(key)):
             return False
         has_snapshot = any(each.reads_since() < inf for each in self._open())
-        return (has_snapshot or self._is_private() or self.covers(key)) and self.hold(key, data, ttl)
+        must_wait = has_snapshot or self._is_private() or self.covers(key)
+        return must_wait and self.hold(key, data, ttl, is_queried=not is_constant)
 
     def keeps_added_rows(self, key: str, data: bytes, ttl: float) -> bool:
         """Takes over the rows of an `add` as a loaded value, if they may be uncommitted and are missing."""
@@ -188,9 +193,9 @@ class Transactions:
         may_fill = not is_retained and all(each.began > -inf for each in writers)
         counts, others = {}, {}
         for key, data in values.items():
-            reads = [self._recent(each).take(key) for each in writers or self._open()]
-            missed_at = reads[0][2] if len(reads) == 1 else None
-            if is_count and all(was_read for was_read, _, _ in reads) and is_count(key, reads[0][1]):
+            read, *_ = [self._recent(each).take(key) for each in writers or self._open()]
+            missed_at = None if read is None or len(writers) > 1 else read.missed_at
+            if is_count and read is not None and is_count(key, read.data):
                 counts[key] = data
             elif missed_at is not None and may_fill and not self.covers(key):
                 # It replaces nothing. It may be a flag or a count, which must outlast later writes.

@@ -284,9 +284,27 @@ class Rules(Shop):
         cache.set("tea", 3)
         with self.rolled_back():
             assert cache.get("tea") == 3
-            self.update(4)
-            cache.set("tea", 4)
+            self.update(5)
+            cache.set("tea", 5)
         assert self.price() == 3
+
+    def test_a_count_survives_a_rollback_however_its_number_was_read(self):
+        for _ in range(3):
+            with self.rolled_back():
+                earlier = cache.get("before the write", 0)
+                self.update(4)
+                later = cache.get_or_set("with a default", 0)
+                self.query()
+                cache.set_many({"before the write": earlier + 1, "with a default": later + 1})
+        assert list(cache.get_many(["before the write", "with a default"]).values()) == [3, 3]
+
+    def test_a_set_replaces_what_its_transaction_has_added_after_a_miss(self):
+        with self.atomic():
+            self.update(4)
+            assert cache.get("job") is None
+            cache.add("job", "running")
+            cache.set("job", "done")
+        assert cache.get("job") == "done"
 
     def test_a_counter_that_incr_has_not_found_survives_a_rollback(self):
         for _ in range(3):
