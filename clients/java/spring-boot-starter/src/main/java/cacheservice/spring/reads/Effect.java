@@ -16,6 +16,8 @@ sealed interface Effect {
     COMMIT,
     ROLLBACK,
     ROLLBACK_TO_SAVEPOINT,
+    /** Changes a setting whose name is a parameter. */
+    SET_BY_PARAMETER,
     /** Has a hint such as NOLOCK, or takes over a snapshot of unknown age. */
     READ_UNCOMMITTED
   }

@@ -14,6 +14,7 @@ import java.util.stream.IntStream;
 /** Finds the effects of one statement. Anything but a query with known functions may write. */
 final class SqlStatement {
   private static final Set<String> WRITING_WORDS = Set.of("insert", "update", "delete", "merge");
+  private static final Set<String> ANALYZE = Set.of("analyze", "analyse");
   private static final Set<String> DIRTY_HINTS = Set.of("nolock", "readuncommitted");
   private static final Set<String> QUERY_STARTS = Set.of("select", "with", "values", "(");
   private static final Set<String> BEGIN_OPTIONS =
@@ -39,10 +40,17 @@ final class SqlStatement {
     this.readOnlyFunctions = readOnlyFunctions;
   }
 
+  static boolean namesIsolation(String setting) {
+    return ISOLATION_SETTINGS.stream().anyMatch(setting::equalsIgnoreCase);
+  }
+
   List<Effect> effects() {
     var effects = new ArrayList<Effect>();
     if (setsIsolation()) {
       effects.add(new SetIsolation(statedLevel(), isForSession()));
+    }
+    if (any(i -> at(i).is("set_config") && at(i + 1).is("(") && at(i + 2).is("?"))) {
+      effects.add(Control.SET_BY_PARAMETER);
     }
     if (any(this::isDirtyHint)) {
       effects.add(Control.READ_UNCOMMITTED);
@@ -60,6 +68,7 @@ final class SqlStatement {
           any(i -> isWritingWord(i) || at(i).is("into") || isUnknownCall(i))
               ? Write.ANY_TABLE
               : null;
+      case "explain" -> any(i -> ANALYZE.contains(at(i).text())) ? Write.ANY_TABLE : null;
       case "set" ->
           any(this::isUnknownCall) ? Write.ANY_TABLE : has("autocommit") ? Control.BEGIN : null;
       case "insert", "replace", "update", "delete", "merge" -> write();
@@ -126,7 +135,8 @@ final class SqlStatement {
   }
 
   private boolean isAliasOrType(int i) {
-    if (at(i - 1).is("as") || at(i - 1).is(":") && at(i - 2).is(":")) {
+    boolean followsOrdinality = at(i - 1).is("ordinality") && at(i - 2).is("with");
+    if (at(i - 1).is("as") || at(i - 1).is(":") && at(i - 2).is(":") || followsOrdinality) {
       return true;
     }
     // An expression follows the parentheses of DISTINCT ON, TOP and OPERATOR.

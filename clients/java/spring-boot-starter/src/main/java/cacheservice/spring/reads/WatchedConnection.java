@@ -11,6 +11,7 @@ import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.util.List;
 import java.util.Set;
+import java.util.stream.Stream;
 import net.ttddyy.dsproxy.ExecutionInfo;
 import net.ttddyy.dsproxy.QueryInfo;
 import net.ttddyy.dsproxy.listener.MethodExecutionContext;
@@ -169,7 +170,19 @@ final class WatchedConnection implements QueryExecutionListener, MethodExecution
   }
 
   private List<Effect> effectsOf(QueryInfo query) {
-    return effects.of(query.getQuery(), pool.dialects());
+    var found = effects.of(query.getQuery(), pool.dialects());
+    if (!found.contains(Control.SET_BY_PARAMETER) || !hasIsolationParameter(query)) {
+      return found;
+    }
+    var worst = new SetIsolation(Isolation.UNCOMMITTED, true);
+    return Stream.concat(found.stream(), Stream.of(worst)).toList();
+  }
+
+  private static boolean hasIsolationParameter(QueryInfo query) {
+    return query.getParametersList().stream()
+        .flatMap(List::stream)
+        .flatMap(setter -> Stream.of(setter.getArgs()))
+        .anyMatch(value -> value instanceof String name && SqlStatement.namesIsolation(name));
   }
 
   private JdbcTransaction newTransaction() {

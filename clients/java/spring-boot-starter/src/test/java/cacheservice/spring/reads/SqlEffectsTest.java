@@ -42,6 +42,46 @@ class SqlEffectsTest {
   }
 
   @Test
+  void explainRunsItsStatementOnlyWithAnalyze() {
+    var plans =
+        """
+        EXPLAIN SELECT * FROM product
+        explain (format json, costs off) update product set price = 1
+        explain format=tree insert into product (id) values (1)
+        explain query plan delete from product
+        """;
+    check(Dialect.STANDARD, plans);
+    check(Dialect.MYSQL, plans);
+    check(
+        Dialect.STANDARD,
+        """
+        EXPLAIN ANALYSE DELETE FROM product
+        explain (buffers, analyze) delete from product
+        explain ("analyze" true) delete from product
+        explain select 1; truncate product
+        """,
+        Write.ANY_TABLE);
+  }
+
+  @Test
+  void settingsLocksAndPureFunctionsOnlyRead() {
+    var queries =
+        """
+        select set_config('app.tenant', ?, true), pg_catalog.set_config('search_path', 'a', false)
+        select pg_advisory_lock(1), pg_advisory_lock_shared(1), pg_advisory_xact_lock(1)
+        select pg_advisory_xact_lock_shared(1), pg_advisory_unlock(1), pg_advisory_unlock_all()
+        select pg_advisory_unlock_shared(1), pg_try_advisory_lock(1), pg_try_advisory_xact_lock(1)
+        select pg_try_advisory_lock_shared(1), pg_try_advisory_xact_lock_shared(1)
+        SELECT GET_LOCK('a', 1), RELEASE_LOCK('a'), ord('a'), bitand(1, 2), bitor(1, 2), bitxor(1, 2)
+        select json_merge_preserve('[]', tags) from product where ? member of (tags)
+        select t.v from unnest(?) with ordinality t(v, i)
+        """;
+    check(Dialect.STANDARD, queries);
+    check(Dialect.MYSQL, queries);
+    check(Dialect.STANDARD, "select set_config(?, ?, true)", Control.SET_BY_PARAMETER);
+  }
+
+  @Test
   void whatIsNoPlainQueryMayWriteAnyTable() {
     check(
         Dialect.STANDARD,
