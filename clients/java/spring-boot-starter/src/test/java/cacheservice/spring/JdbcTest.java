@@ -26,10 +26,12 @@ import java.util.List;
 import java.util.Map;
 import java.util.UUID;
 import java.util.concurrent.Callable;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
 import java.util.function.Consumer;
 import javax.sql.DataSource;
+import net.ttddyy.dsproxy.support.ProxyDataSource;
 import org.apache.ibatis.annotations.Select;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.AfterEach;
@@ -38,9 +40,12 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.mockito.Mockito;
 import org.mybatis.spring.SqlSessionFactoryBean;
 import org.mybatis.spring.SqlSessionTemplate;
 import org.postgresql.PGConnection;
+import org.postgresql.PGStatement;
+import org.postgresql.jdbc.PgConnection;
 import org.springframework.boot.jdbc.metadata.HikariDataSourcePoolMetadata;
 import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
@@ -50,6 +55,7 @@ import org.springframework.jdbc.core.ConnectionCallback;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
+import org.springframework.jdbc.datasource.SingleConnectionDataSource;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.r2dbc.connection.R2dbcTransactionManager;
@@ -396,6 +402,15 @@ class JdbcTest {
   }
 
   @Test
+  void parameterMayNameTheIsolation() {
+    connect(pool(postgres()));
+    var set = "SELECT set_config(?, ?, false)";
+    assertThat(during(() -> sql.queryForList(set, "app.tenant", "acme"))).isEqualTo("old");
+    sql.queryForList(set, "default_transaction_isolation", "repeatable read");
+    assertThat(during(() -> List.of(query(), elsewhere(() -> cache.evictIfPresent(id))))).isNull();
+  }
+
+  @Test
   void eachTargetOfLazyRouterHasItsOwnIsolation() {
     var dirty = pool(mariadb());
     dirty.setTransactionIsolation("TRANSACTION_READ_UNCOMMITTED");
@@ -435,6 +450,75 @@ class JdbcTest {
         };
     assertThat(during(throughTarget)).isNull();
     assertThat(query()).isEqualTo("old");
+  }
+
+  @Test
+  void spyOfThePoolCanBeVerified() throws SQLException {
+    var spy = Mockito.spy(asBean(application, pool(postgres())));
+    spy.getConnection().close();
+    Mockito.verify(spy).getConnection();
+  }
+
+  @Test
+  void statementsKeepTheInterfacesOfTheirDriver() {
+    connect(new DriverManagerDataSource(postgres()));
+    onConnection(own -> {
+      var all =
+          List.of(own.createStatement(), own.prepareStatement(SELECT), own.prepareCall(SELECT));
+      return assertThat(all).hasOnlyElementsOfType(PGStatement.class).containsAll(all);
+    });
+    assertThat(during(() -> {})).isEqualTo("old");
+    assertThat(during(() -> rename("new"))).isNull();
+    ConnectionCallback<?> cast = own -> ((PGStatement) own.createStatement()).getLastOID();
+    assertThat(during(() -> onConnection(cast))).isNull();
+  }
+
+  @Test
+  void poolWithItsOwnTypeOfConnectionsIsLeftAlone() {
+    var pool =
+        new DriverManagerDataSource(postgres()) {
+          @Override
+          public PgConnection getConnection() throws SQLException {
+            return (PgConnection) super.getConnection();
+          }
+        };
+    connect(pool);
+    assertThat(sql.getDataSource()).isSameAs(pool);
+  }
+
+  @Test
+  void wrappedSingleConnectionIsNotBorrowed() {
+    var borrowers = ConcurrentHashMap.<Thread>newKeySet();
+    try (var single =
+        new SingleConnectionDataSource(postgres(), true) {
+          @Override
+          public Connection getConnection() throws SQLException {
+            borrowers.add(Thread.currentThread());
+            return super.getConnection();
+          }
+        }) {
+      connect(new ProxyDataSource(single));
+      assertThat(during(() -> {})).isEqualTo("old");
+    }
+    assertThat(borrowers).containsOnly(Thread.currentThread());
+  }
+
+  @Test
+  void sqliteInMemoryKeepsItsConnection() {
+    var borrowers = ConcurrentHashMap.<Thread>newKeySet();
+    var pool =
+        new HikariDataSource() {
+          @Override
+          public Connection getConnection() throws SQLException {
+            borrowers.add(Thread.currentThread());
+            return super.getConnection();
+          }
+        };
+    pools.add(pool);
+    pool.setJdbcUrl("jdbc:sqlite::memory:");
+    connect(pool);
+    assertThat(during(() -> {})).isEqualTo("old");
+    assertThat(borrowers).containsOnly(Thread.currentThread());
   }
 
   @Test

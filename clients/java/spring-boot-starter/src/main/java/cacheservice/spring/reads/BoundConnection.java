@@ -37,7 +37,7 @@ sealed interface BoundConnection {
           ? new Watched(open)
           : new AutoCommitting(Isolation.LATEST); // Each of its statements tells its own level.
     }
-    Isolation isolation = defaultOf(source);
+    Isolation isolation = defaultOf(source, connection);
     return connection.getAutoCommit() ? new AutoCommitting(isolation) : new Unwatched(isolation);
   }
 
@@ -50,12 +50,12 @@ sealed interface BoundConnection {
     return isLazy && Fields.find(handler, "target") != null ? handler : null;
   }
 
-  private static Isolation defaultOf(Object source) {
+  private static Isolation defaultOf(Object source, Connection borrowed) {
     return switch (source) {
-      case DelegatingDataSource delegating -> defaultOf(delegating.getTargetDataSource());
+      case DelegatingDataSource outer -> defaultOf(outer.getTargetDataSource(), borrowed);
       case DataSource own when !(own instanceof AbstractRoutingDataSource) -> {
         var pool = Pool.of(own);
-        pool.learn(own);
+        pool.learn(own, borrowed);
         yield pool.isolation();
       }
       case null, default -> Isolation.SNAPSHOT;

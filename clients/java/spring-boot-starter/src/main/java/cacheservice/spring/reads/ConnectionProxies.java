@@ -4,9 +4,13 @@ import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.lang.reflect.Proxy;
+import java.sql.CallableStatement;
 import java.sql.Connection;
+import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.List;
 import java.util.Set;
 import java.util.stream.Stream;
 import net.ttddyy.dsproxy.ConnectionIdManager;
@@ -27,9 +31,21 @@ final class ConnectionProxies {
           return Stream.concat(
                   Stream.of(Connection.class),
                   ClassUtils.getAllInterfacesForClassAsSet(type).stream())
-              .filter(each -> Modifier.isPublic(each.getModifiers()) && !each.isSealed())
+              .filter(ConnectionProxies::canBeProxied)
               .distinct()
               .toArray(Class<?>[]::new);
+        }
+      };
+
+  /** The same goes for a statement. Those of most pools have no such interface. */
+  private static final ClassValue<List<Class<?>>> DRIVER_INTERFACES =
+      new ClassValue<>() {
+        @Override
+        protected List<Class<?>> computeValue(Class<?> type) {
+          return ClassUtils.getAllInterfacesForClassAsSet(type, ProxyConfig.class.getClassLoader())
+              .stream()
+              .filter(each -> canBeProxied(each) && !each.getName().startsWith("java."))
+              .toList();
         }
       };
 
@@ -42,7 +58,7 @@ final class ConnectionProxies {
             .queryListener(watched)
             .methodListener(watched)
             .connectionIdManager(NoIds.INSTANCE)
-            .jdbcProxyFactory(new Results(watched))
+            .jdbcProxyFactory(new Parts(watched))
             .resultSetProxyLogicFactory(new SimpleResultSetProxyLogicFactory())
             .build();
     var library = new ConnectionInvocationHandler(target, new ConnectionInfo(), config);
@@ -68,6 +84,28 @@ final class ConnectionProxies {
         : object;
   }
 
+  private static boolean canBeProxied(Class<?> type) {
+    return Modifier.isPublic(type.getModifiers()) && !type.isSealed();
+  }
+
+  /** Returns a proxy like the library's that also has the driver's interfaces of the target. */
+  @SuppressWarnings("unchecked")
+  private static <T extends Statement> T widen(T proxy, T target) {
+    var more = DRIVER_INTERFACES.get(target.getClass());
+    if (more.isEmpty()) {
+      return proxy;
+    }
+    var type = proxy.getClass();
+    var all = Stream.concat(Stream.of(type.getInterfaces()), more.stream()).distinct();
+    try {
+      return (T)
+          Proxy.newProxyInstance(
+              type.getClassLoader(), all.toArray(Class[]::new), Proxy.getInvocationHandler(proxy));
+    } catch (IllegalArgumentException _) {
+      return proxy; // Their methods conflict.
+    }
+  }
+
   private record Handler(Connection target, WatchedConnection watched, InvocationHandler library)
       implements InvocationHandler {
     @Override
@@ -84,14 +122,43 @@ final class ConnectionProxies {
     }
   }
 
-  /** A proxy would slow down each column of each row, so most results get none. */
-  private static final class Results extends JdkJdbcProxyFactory {
+  /** Makes the proxies of a connection's statements and results. */
+  private static final class Parts extends JdkJdbcProxyFactory {
     private final WatchedConnection watched;
 
-    Results(WatchedConnection watched) {
+    Parts(WatchedConnection watched) {
       this.watched = watched;
     }
 
+    @Override
+    public Statement createStatement(
+        Statement target, ConnectionInfo info, Connection owner, ProxyConfig config) {
+      return widen(super.createStatement(target, info, owner, config), target);
+    }
+
+    @Override
+    public PreparedStatement createPreparedStatement(
+        PreparedStatement target,
+        String sql,
+        ConnectionInfo info,
+        Connection owner,
+        ProxyConfig config,
+        boolean returnsKeys) {
+      return widen(
+          super.createPreparedStatement(target, sql, info, owner, config, returnsKeys), target);
+    }
+
+    @Override
+    public CallableStatement createCallableStatement(
+        CallableStatement target,
+        String sql,
+        ConnectionInfo info,
+        Connection owner,
+        ProxyConfig config) {
+      return widen(super.createCallableStatement(target, sql, info, owner, config), target);
+    }
+
+    /** A proxy would slow down each column of each row, so most results get none. */
     @Override
     public ResultSet createResultSet(ResultSet result, ConnectionInfo info, ProxyConfig config) {
       return watched.follows(result) ? super.createResultSet(result, info, config) : result;

@@ -86,11 +86,15 @@ final class DataSourceWatcher implements SmartInstantiationAwareBeanPostProcesso
     var factory = new ProxyFactory(source);
     factory.setProxyTargetClass(!Proxy.isProxyClass(type) && !isOnlyKnownByInterfaces(type));
     factory.addInterface(Watched.class);
+    factory.setOpaque(true); // Or Mockito would look for a spy of the bean behind this proxy.
     var borrowing = new Borrowing(source);
     factory.addAdvice(borrowing);
     try {
       if (factory.isProxyTargetClass() && hasFinalMethods(type)) {
         throw new AopConfigException("it has final methods");
+      }
+      if (hasOwnConnectionType(type)) {
+        throw new AopConfigException("it declares its own type of connections");
       }
       return borrowing.serve(factory.getProxy());
     } catch (AopConfigException error) {
@@ -112,6 +116,14 @@ final class DataSourceWatcher implements SmartInstantiationAwareBeanPostProcesso
         .filter(method -> method.getDeclaringClass() != Object.class)
         .map(Method::getModifiers)
         .anyMatch(modifiers -> Modifier.isFinal(modifiers) && !Modifier.isStatic(modifiers));
+  }
+
+  /** As Druid does. A watched connection could not be returned in its place. */
+  private static boolean hasOwnConnectionType(Class<?> type) {
+    return Stream.of(type.getMethods())
+        .filter(method -> method.getName().equals("getConnection"))
+        .filter(method -> method.getParameterCount() == 0)
+        .anyMatch(method -> method.getReturnType() != Connection.class);
   }
 
   private final class Borrowing implements MethodInterceptor {
@@ -150,7 +162,7 @@ final class DataSourceWatcher implements SmartInstantiationAwareBeanPostProcesso
         copyPool();
         hasConnected = true;
       }
-      pool.learn(source);
+      pool.learn(source, connection);
       return ConnectionProxies.watch(connection, pool, effects);
     }
 

@@ -12,6 +12,7 @@ import java.util.Set;
 import javax.sql.DataSource;
 import org.apache.commons.logging.LogFactory;
 import org.springframework.jdbc.datasource.SmartDataSource;
+import org.springframework.util.ClassUtils;
 
 /**
  * What the connections of one DataSource have in common. It is read in the background, on a
@@ -21,6 +22,7 @@ final class Pool {
   private static final Map<DataSource, Pool> ALL = new MapMaker().weakKeys().makeMap();
   private static final Duration PATIENCE = Duration.ofSeconds(1);
   private static final Duration PAUSE = Duration.ofSeconds(10);
+  private static final Class<?> SQLITE = classOrNull("org.sqlite.SQLiteConnection");
 
   /** {@code scopesSettings} says that SET TRANSACTION holds for one transaction only. */
   private record Defaults(Isolation isolation, Set<Dialect> dialects, boolean scopesSettings) {
@@ -42,13 +44,17 @@ final class Pool {
     return ALL.computeIfAbsent(source, _ -> new Pool());
   }
 
-  /** Begins to read the defaults unless they are known. Call it when the source has connected. */
-  void learn(DataSource source) {
+  /** Begins to read the defaults unless they are known. The connection is the application's. */
+  void learn(DataSource source, Connection borrowed) {
     if (defaults != null) {
       return;
     }
+    if (ofSqlite(borrowed) instanceof Defaults known) {
+      defaults = known;
+      return;
+    }
     synchronized (this) {
-      if (source instanceof SmartDataSource) { // It may have only the application's connection.
+      if (mayHaveOneConnection(source)) {
         defaults = Defaults.UNKNOWN;
       } else if (reader == null || !reader.isAlive() && sinceStart().compareTo(PAUSE) > 0) {
         readerStart = System.nanoTime();
@@ -89,6 +95,39 @@ final class Pool {
       ofAnySession = ofAnySession.orWorse(level);
     } else {
       sessions.put(own, level);
+    }
+  }
+
+  /**
+   * Returns null for another database. In memory, each connection of SQLite has its own, so the
+   * application must get the same one again. The driver knows its level without a statement.
+   */
+  private static Defaults ofSqlite(Connection borrowed) {
+    try {
+      if (SQLITE == null || !borrowed.isWrapperFor(SQLITE)) {
+        return null;
+      }
+      var isolation = Isolation.of(borrowed.getTransactionIsolation());
+      return new Defaults(isolation, Set.of(Dialect.STANDARD), false);
+    } catch (SQLException | RuntimeException _) {
+      return null;
+    }
+  }
+
+  private static Class<?> classOrNull(String name) {
+    try {
+      return ClassUtils.forName(name, Pool.class.getClassLoader());
+    } catch (ClassNotFoundException | LinkageError _) {
+      return null;
+    }
+  }
+
+  /** That would be the application's, whose transaction our reading would roll back. */
+  private static boolean mayHaveOneConnection(DataSource source) {
+    try {
+      return source instanceof SmartDataSource || source.isWrapperFor(SmartDataSource.class);
+    } catch (SQLException | RuntimeException _) {
+      return false;
     }
   }
 
