@@ -31,6 +31,7 @@ _TARGET: Final = re.compile(
 _SETS_ISOLATION: Final = re.compile(
     r"isolation level|(?:tx|transaction)_isolation ?(?:[=:']|to\b)|read_uncommitted ?[=(]"
 )
+_SETS_ANYTHING: Final = re.compile(r"set_config ?\( ?[^ ']")
 _FOR_ONE_TRANSACTION: Final = re.compile(r"set (?:local|transaction)\b|begin|start")
 _READS_UNCOMMITTED: Final = re.compile(r"\bnolock\b|\breaduncommitted\b|\bwith ur\b")
 
@@ -108,6 +109,8 @@ def _classify(sql: str) -> Statement:
         return statement._replace(level=Level.READ_UNCOMMITTED)
     if code.startswith("set transaction snapshot"):
         return statement._replace(level=Level.SNAPSHOT, imports_snapshot=True)
+    if "set_config" in code and _SETS_ANYTHING.search(text):
+        return statement._replace(level=Level.SNAPSHOT, is_for_session=True)
     if not _SETS_ISOLATION.search(text if "set_config" in code else code):
         return statement
     is_for_session = ";" in text.rstrip(";") or not _FOR_ONE_TRANSACTION.match(text)

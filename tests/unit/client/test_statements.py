@@ -106,6 +106,7 @@ def test_a_write_names_its_table_only_if_it_has_one(sql, table):
             Level.SNAPSHOT,
             Level.SNAPSHOT,
         ),
+        ("SELECT set_config(%s, %s, false)", Level.SNAPSHOT, Level.SNAPSHOT),
         ("SELECT @@transaction_isolation", Level.READ_COMMITTED, Level.READ_COMMITTED),
         ("SELECT f(a) FROM b WHERE c = 'isolation level'", Level.READ_COMMITTED, Level.READ_COMMITTED),
         ("WITH a AS (SELECT 'isolation level') SELECT 1", Level.READ_COMMITTED, Level.READ_COMMITTED),
