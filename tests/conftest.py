@@ -17,6 +17,7 @@ from hypothesis.internal.constants_ast import Constants
 
 from cacheservice.client.key_templates import TEMPLATES
 from cacheservice.client.loading.closures import FIRST_COPIES
+from cacheservice.client.loading.uncached import STREAKS
 from tests.effort import FULL_EXAMPLES, SOAK
 from tests.steady_time import SteadyTime
 
@@ -135,6 +136,12 @@ def _own_templates() -> Iterator[None]:
     yield
     TEMPLATES.clear()
     FIRST_COPIES.clear()
+
+
+@pytest.fixture(autouse=True)
+def _own_streaks() -> None:
+    """Whether a test logs a warning must not depend on the uncached calls of earlier ones."""
+    STREAKS.__init__()
 
 
 @pytest.fixture

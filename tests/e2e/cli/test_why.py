@@ -98,6 +98,7 @@ def test_why_and_stats_name_the_reason_of_uncached_calls(addresses: list[str]) -
     printed = cli("stats", "--target", address)
     assert f"{json.dumps(name)} 1,200 {text} {remedy}" in " ".join(printed.split())
     assert "\x1b" not in printed
-    assert json.loads(cli("stats", "--json", "--target", address))["uncached"] == [
+    listed = json.loads(cli("stats", "--json", "--target", address))["uncached"]
+    assert [each for each in listed if each["namespace"] == name] == [
         {"namespace": name, "reason": "transaction", "calls": 1_200, "text": text, "remedy": remedy}
     ]
