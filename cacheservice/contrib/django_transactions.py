@@ -93,8 +93,10 @@ class Transactions:
 
     def covers(self, key: str) -> bool:
         """Whether a transaction has changed the key, so that the cache's entry does not count for it."""
-        pending = self._pending()
-        return bool(pending) and any(key in each.writes or each.has_deleted(key) for each in pending)
+        for each in OF_THREAD.transactions:
+            if self._name in each.pending:
+                return any(key in changes.writes or changes.has_deleted(key) for changes in self._pending())
+        return False
 
     def waiting(self, key: str) -> Write | None:
         return next((each.writes[key] for each in self._pending() if key in each.writes), None)

@@ -56,6 +56,8 @@ def state_of(session: Session) -> SessionState:
 
 
 def unflushed_tables(session: Session) -> set[str]:
+    if session._is_clean():  # noqa: SLF001  (each hit asks, and the public sets are copies)
+        return set()
     return changed_tables(chain(session.new, session.dirty, session.deleted))
 
 
