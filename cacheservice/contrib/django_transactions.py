@@ -126,11 +126,8 @@ class Transactions:
             for each in self._open():  # Even without a query, it may have used objects that were read before.
                 note_transaction(each)
             is_queried = self._statements() != statements
-            return (
-                b""
-                if self._is_private() and self.hold(key, data, ttl, began, is_queried=is_queried)
-                else data
-            )
+            is_held = self._is_private() and self.hold(key, data, ttl, began, is_queried=is_queried)
+            return b"" if is_held else data
 
         return self._shared.load(key, load, ttl)
 

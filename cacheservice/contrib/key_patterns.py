@@ -9,8 +9,9 @@ from functools import lru_cache
 from typing import Final
 
 from cacheservice.client.commands import Commands, outwait_overload
+from cacheservice.client.loading.listed_deletion import delete_listed
 from cacheservice.client.spelling import shorten
-from cacheservice.errors import CacheServiceError, NotReady, format_key, format_names
+from cacheservice.errors import CacheServiceError, format_key
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.resp.glob import Glob
 from cacheservice.v1.cache_pb2 import ScanRequest
@@ -66,18 +67,15 @@ class KeyPattern:
         been deleted.
         """
         request = ScanRequest(prefix=self.prefix, patterns=[self.text, _SHORTENED], page_size=_PAGE_SIZE)
-        deleted, undecided, unlisted = 0, 0, set[str]()
-        while True:
-            page = await cache.scan_page(request)
-            verdicts = {entry.key: self.matches(entry.key) for entry in page.entries}
+        deleted = undecided = 0
+
+        async def delete_page(keys: list[str]) -> None:
+            nonlocal deleted, undecided
+            verdicts = {key: self.matches(key) for key in keys}
             deleted += await (remove or _delete)(cache, [key for key, verdict in verdicts.items() if verdict])
             undecided += sum(verdict is None for verdict in verdicts.values())
-            unlisted.update(page.unreachable)
-            request.page_token = page.next_page_token
-            if not request.page_token:
-                break
-        if unlisted:
-            raise NotReady(f"the keys of {format_names(unlisted)} cannot be listed yet")
+
+        await delete_listed(cache.scan_page, request, delete_page)
         if undecided:
             _log.error(
                 "%d keys may match %s, but were not deleted: their ends are unknown, because they are too"

@@ -22,7 +22,7 @@ from cacheservice.client.loading.uncached import STREAKS, Reason
 from cacheservice.client.transactions.transaction import PendingWork, Transaction
 from cacheservice.contrib.django_lock import HOLDER_MARK
 from cacheservice.contrib.key_patterns import KeyPattern
-from cacheservice.contrib.shared_client import SharedClient
+from cacheservice.contrib.shared_client import NO_LOAD_SECONDS, SharedClient
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import CacheServiceError, PermissionDenied, ResourceExhausted, format_key
 from cacheservice.limits import MIN_LEASE_SECONDS
@@ -37,8 +37,6 @@ MAX_BYTES: Final = 64 * 1024 * 1024
 _WRITE_BYTES: Final = 400
 _KEYS_PER_CALL: Final = 1_000
 _DELETE_ATTEMPTS: Final = 3
-_NO_LOAD_SECONDS: Final = 0.001
-"""Nodes would otherwise take the whole transaction for the load, and refresh the value early."""
 
 
 class Watch(NamedTuple):
@@ -209,7 +207,7 @@ class PendingChanges(PendingWork):
             token, version = write.watch or Watch()
             request = pb.SetRequest(key=key, value=_encode(cache, key, write.data), ttl_seconds=write.ttl)
             if token:
-                request.lease_token, request.load_seconds = token, _NO_LOAD_SECONDS
+                request.lease_token, request.load_seconds = token, NO_LOAD_SECONDS
             else:
                 request.if_version = version
             requests.append(request)

@@ -12,10 +12,11 @@ from typing import Final
 
 from cacheservice.client.batching.operations import RpcOperation
 from cacheservice.client.loading.backend import LoadHost, Runner
+from cacheservice.client.loading.listed_deletion import delete_listed
 from cacheservice.client.transactions import open_transactions
 from cacheservice.client.transactions.transaction import PendingWork, Transaction
-from cacheservice.driver.v1.driver_pb2 import DeleteRequest
-from cacheservice.errors import TRANSIENT, CacheServiceError, InvalidArgument, NotReady, format_names
+from cacheservice.driver.v1.driver_pb2 import DeleteRequest, ScanResponse
+from cacheservice.errors import TRANSIENT, CacheServiceError, InvalidArgument
 from cacheservice.key_filters import filter_of, has_filter, prefix_of
 from cacheservice.limits import MAX_INVALIDATED_TAGS, MAX_TTL_SECONDS
 from cacheservice.rpc.channel import real_time
@@ -107,30 +108,28 @@ class _Deletions(PendingWork):
         for patterns in self._patterns.values():
             for tags in patterns.tags.parts(MAX_INVALIDATED_TAGS):
                 # A node that ignores the tags finds no key with the empty pattern.
-                yield partial(_delete_listed, host, ScanRequest(patterns=[""], tags=tags), patterns)
+                yield partial(_delete_matching, host, ScanRequest(patterns=[""], tags=tags), patterns)
             for prefix in patterns.prefixes:
                 request = ScanRequest(prefix=prefix_of(prefix), patterns=["*"])
                 matches = filter_of(prefix).has_shape if has_filter(prefix) else bool
-                yield partial(_delete_listed, host, request, patterns, matches)
+                yield partial(_delete_matching, host, request, patterns, matches)
 
 
-async def _delete_listed(
+async def _delete_matching(
     host: LoadHost, request: ScanRequest, patterns: _Patterns, matches: Callable[[str], bool] = bool
 ) -> None:
     # Without `read_only`, full nodes would compare all their entries with their replicas'.
     request.page_size, request.read_only = PAGE_SIZE, True
-    unlisted = set[str]()
-    while True:
+
+    def scan_page(request: ScanRequest) -> Awaitable[ScanResponse]:
         request.loaded_within_seconds = _seconds_from(patterns.began)
-        page = await host.scan_page(request)
-        keys = [*filter(matches, {entry.key for entry in page.entries})]
-        await _delete_loaded(host, keys, patterns.removed_since)
-        unlisted.update(page.unreachable)
-        request.page_token = page.next_page_token
-        if not request.page_token:
-            break
-    if unlisted:
-        raise NotReady(f"the keys of {format_names(unlisted)} cannot be listed yet")
+        return host.scan_page(request)
+
+    await delete_listed(
+        scan_page,
+        request,
+        lambda keys: _delete_loaded(host, [*filter(matches, keys)], patterns.removed_since),
+    )
 
 
 async def _delete_loaded(host: LoadHost, keys: list[str], since: float) -> None:
