@@ -146,8 +146,7 @@ export class FailedWrites {
     const { id } = failure;
     const prefix = key.endsWith(ALL) && key.slice(0, -ALL.length);
     try {
-      if (this.#isRetained === undefined) await this.client.get(this.scope()); // A response brings the topology.
-      if (this.#isRetained === undefined) throw new UnavailableError("no node has described the cluster yet");
+      if (this.#isRetained === undefined) await this.#learnTopology();
       if (this.#isRetained) this.#lost(`a write has failed, and the old value of ${prefix ? `${prefix}*` : key} stays`);
       else await (prefix ? this.client.invalidatePrefix(prefix) : this.client.deleteUnstored(key));
     } catch (error) {
@@ -155,6 +154,12 @@ export class FailedWrites {
       this.#report(error.message);
     }
     if (failure.id === id && this.#pending.delete(key)) this.#bytes[failure.account] -= size(key);
+  }
+
+  async #learnTopology(): Promise<void> {
+    await this.client.get(this.scope()); // A response makes the client ask for it, in a call of its own.
+    await this.client["core"].router.cluster.described;
+    if (this.#isRetained === undefined) throw new UnavailableError("no node has described the cluster yet");
   }
 
   #report(why: string): void {

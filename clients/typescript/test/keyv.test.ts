@@ -2,6 +2,7 @@ import keyvTestSuite from "@keyv/test-suite";
 import Keyv, { type KeyvStoreAdapter } from "keyv";
 import * as vitest from "vitest";
 import { afterAll, describe, expect, test } from "vitest";
+import { ClusterServiceClient } from "../src/generated/cacheservice/v1/cluster.js";
 import { Client } from "../src/index.js";
 import { KeyvStore } from "../src/keyv.js";
 import { TARGET, timeoutMs } from "./cluster.js";
@@ -60,6 +61,21 @@ test.each<[string, (keyv: Keyv) => Promise<unknown>]>([
   await expect.poll(() => other.get("a"), { timeout: timeoutMs }).toBeUndefined();
   await keyv.disconnect();
   expect([await keyv.get("b"), errors]).toEqual(["new", []]);
+});
+
+test("a write after a failed one waits for a topology that is on its way", async () => {
+  const [{ describe }, mayDescribe] = [ClusterServiceClient.prototype, Promise.withResolvers<void>()];
+  const late = vitest.vi.spyOn(ClusterServiceClient.prototype, "describe");
+  vitest.onTestFinished(() => late.mockRestore());
+  late.mockImplementation(function (this: ClusterServiceClient, ...given) {
+    return mayDescribe.promise.then(() => describe.apply(this, given)) as never;
+  });
+  const { keyv, outage, own } = failing("early");
+  await outage(() => keyv.set("a", "lost"));
+  const written = keyv.set("a", "new");
+  for (const key of ["first", "second"]) await own.get(key); // By now, the store's own read has its response.
+  mayDescribe.resolve();
+  expect([await written, await keyv.get("a")]).toEqual([true, "new"]);
 });
 
 const RETAINED = process.env.CACHESERVICE_NOEVICTION_TARGET;
