@@ -11,7 +11,8 @@ type Message = Record<string, any>;
 
 let cache: Client;
 let waitMs: number | undefined;
-const tenant = new AsyncLocalStorage<string>();
+/** The tenant of each request, which its loader may change. */
+const caller = new AsyncLocalStorage<{ tenant?: string }>();
 const locks = new Map<string, Lock>();
 const running = new Map<number, AbortController>();
 const loaders = new Map<number, (reply: Message) => void>();
@@ -46,8 +47,16 @@ async function load(id: number, signal: AbortSignal, recentlyChanged: boolean): 
   write({ id, event: "load", recently_changed: recentlyChanged });
   signal.addEventListener("abort", () => write({ id, event: "stop" }));
   const reply = await new Promise<Message>((resolve) => loaders.set(id, resolve));
-  const { value, error, nested, read, unencodable } = reply;
   loaders.delete(id);
+  try {
+    return await finishLoad(reply, signal);
+  } finally {
+    if (reply.becomes !== undefined) caller.getStore()!.tenant = reply.becomes;
+  }
+}
+
+async function finishLoad(reply: Message, signal: AbortSignal): Promise<unknown> {
+  const { value, error, nested, read, unencodable } = reply;
   if (error) throw Object.assign(errorOf(reply.error_kind ?? "", error), { reason: "LOADER_ERROR" });
   if (unencodable) return new String("unencodable");
   if (read) return [(await execute({ op: read, key: nested, keys: [nested] }, signal)) ?? null];
@@ -81,7 +90,7 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
         tls: request.ca_file && { ca: readFileSync(request.ca_file) },
         token: request.token,
         isOutage: predicate(request),
-        tenants: request.tenants && { current: tenant, shared: request.tenants.shared },
+        tenants: request.tenants && { current: () => caller.getStore()?.tenant, shared: request.tenants.shared },
         nearCache: request.near_cache
           ? { prefixes: request.near_cache.prefixes, maxBytes: request.near_cache.max_bytes }
           : (request.near_cache ?? undefined),
@@ -157,8 +166,8 @@ createInterface({ input: process.stdin })
     const { id } = request;
     const controller = new AbortController();
     running.set(id, controller);
-    const run = () => execute(request, controller.signal);
-    (request.tenant === undefined ? run() : tenant.run(request.tenant, run))
+    caller
+      .run({ tenant: request.tenant }, execute, request, controller.signal)
       .then((result) => write({ id, result }))
       .catch((error) => write({ id, error: error.reason ?? error.name, message: error.message }))
       .finally(() => running.delete(id));
