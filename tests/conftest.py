@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.constants_ast import Constants
 
 from cacheservice.client.key_templates import TEMPLATES
-from cacheservice.client.loading.closures import FIRST_COPIES
+from cacheservice.client.loading.closures import forget_warnings
 from cacheservice.client.loading.uncached import STREAKS
 from tests.effort import FULL_EXAMPLES, SOAK
 from tests.steady_time import SteadyTime
@@ -132,10 +132,10 @@ def _sources_of_randomness() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _own_templates() -> Iterator[None]:
-    """A test's key templates and closures must not make those of later tests run without the cache."""
+    """A test's key templates must not make later tests run without the cache, nor its warnings mute them."""
     yield
     TEMPLATES.clear()
-    FIRST_COPIES.clear()
+    forget_warnings()
 
 
 @pytest.fixture(autouse=True)

@@ -13,6 +13,7 @@ from cacheservice.client.batching.operations import RpcOperation, StoreLoaded
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.loading.load import CachingOptions, Completion
 from cacheservice.client.transactions.transaction import Awaiter
+from cacheservice.client.values.fingerprinted import is_absence
 from cacheservice.client.values.values import Values
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, Overloaded
@@ -24,6 +25,8 @@ from cacheservice.wire.flat import write_fill
 _log = logging.getLogger(__name__)
 
 _ABSENT = driver_pb2.SetRequest(absent=True).SerializeToString()
+_ABSENT_TTL_MS = 1_000
+"""The default of absent_ttl_seconds, for the absences that nodes take for values."""
 _UNCOUNTED_TICKET = 1
 """A read with a ticket is not counted as a miss, and no node gives this one."""
 
@@ -191,6 +194,9 @@ class ValueBackend:
         if data is None:
             rest = write_fill(options.absent_ttl_ms, 0, 0.0, options.tags, token, 0)
             return StoreLoaded(key, b"", rest + _ABSENT)
+        if is_absence(data):  # It is not to be served stale, and 0 would mean the namespace's setting.
+            rest = write_fill(options.absent_ttl_ms or _ABSENT_TTL_MS, 1, 0.0, options.tags, token, 1)
+            return StoreLoaded(key, data, rest)
         rest = write_fill(
             options.ttl_ms, options.stale_ms, seconds, options.tags, token, options.stale_if_error_ms
         )

@@ -33,7 +33,6 @@ from cacheservice.client.loading.parameters import (
     parameter_type,
     signature_of,
 )
-from cacheservice.client.loading.uncached import Reason
 from cacheservice.client.message_fields import fields_on, is_scalar, spell_field
 from cacheservice.client.spelling import (
     SCALARS,
@@ -95,8 +94,7 @@ class CallKeys:
         self._names = tuple(self._signature.parameters)
         self._is_positional = all(each.kind in _BY_POSITION for each in self._signature.parameters.values())
         self._tags = tuple(tags)
-        self._ignored = ignored = tuple(ignore)
-        self._closure: Closure | None = None
+        ignored = tuple(ignore)
         templates = (*((key,) if isinstance(key, str) else ()), *self._tags)
         self._fields = {name for template in templates for name in _field_names(template)}
         for template in templates:
@@ -105,33 +103,33 @@ class CallKeys:
                 _log.warning("%s: %s", self._name, warning)
         self._check_parameters("ignore", sorted(set(ignored) - enclosed_names(function)))
         self._key: _Template | Callable[..., str]
+        unkeyed: dict[str, Any] = {}
         if isinstance(key, str):
             self._check_complete(key, ignored)
             self._key = _Template.of(key)
         elif not callable(key):
             raise TypeError(f"key must be a template or a function, not {type(key).__name__}")
-        elif ignored:
-            raise ValueError("ignore applies to key templates only: a key function receives all arguments")
         else:
-            self._key = _with_defaults_of(self._signature, key)
+            self._key, unkeyed = _with_defaults_of(self._signature, key)
+            if set(ignored) - enclosed_names(function) - unkeyed.keys():
+                raise ValueError(
+                    "for parameters, ignore applies to key templates only:"
+                    " a key function receives all arguments"
+                )
+        self.closure = Closure(function, ignored, unkeyed)
 
     def __getstate__(self) -> dict[str, Any]:
         """Includes the declared types, so that a process that lacks their names builds the same keys."""
         return vars(self) | {"_declared": self._declared}
 
     def register(self) -> None:
-        """Makes the template and the function's closure known to the process, for `conflict`."""
+        """Makes the template known to the process, for `is_taken`."""
         if isinstance(self._key, _Template):
             TEMPLATES.register(self._key.pattern)
-            self._closure = Closure(self.function, self._key.text, self._ignored)
 
-    def conflict(self, call: Call) -> Reason | None:
-        """Returns why the call's key is not its own, as far as this process can tell; otherwise None."""
-        if self._closure is None or not isinstance(self._key, _Template):
-            return None
-        if not self._closure.is_like_first():
-            return Reason.CLOSURE
-        return Reason.OTHER_TEMPLATE if TEMPLATES.is_taken(call.whole_key, self._key.pattern) else None
+    def is_taken(self, call: Call) -> bool:
+        """Whether the call's key belongs to another template, as far as this process can tell."""
+        return isinstance(self._key, _Template) and TEMPLATES.is_taken(call.whole_key, self._key.pattern)
 
     def key(self, arguments: Sequence[Any], keywords: Mapping[str, Any]) -> str:
         return self.call(arguments, keywords).key
@@ -214,19 +212,23 @@ def _parameter_of(field_name: str) -> str:
     return re.split(r"[.\[]", field_name)[0]
 
 
-def _with_defaults_of(signature: inspect.Signature, key: Callable[..., str]) -> Callable[..., str]:
+def _with_defaults_of(
+    signature: inspect.Signature, key: Callable[..., str]
+) -> tuple[Callable[..., str], dict[str, Any]]:
     """Wraps a key function so that it receives the cached function's defaults for omitted arguments.
 
-    With a different default of its own, it would give such a call the key of another call.
+    With a different default of its own, it would give such a call the key of another call. Also returns the
+    defaults that it has no parameter for.
     """
+    others = {
+        name: each.default for name, each in signature.parameters.items() if each.default is not each.empty
+    }
     try:
         accepted = inspect.signature(key).parameters
     except ValueError:  # Some built-in functions have no signature.
-        return key
+        return key, others
     defaults = {
-        name: parameter.default
-        for name, parameter in signature.parameters.items()
-        if parameter.default is not parameter.empty and name in accepted and accepted[name].kind in _BY_NAME
+        name: others.pop(name) for name in accepted if name in others and accepted[name].kind in _BY_NAME
     }
 
     def build(*arguments: Any, **keywords: Any) -> str:
@@ -234,7 +236,7 @@ def _with_defaults_of(signature: inspect.Signature, key: Callable[..., str]) -> 
         omitted = {name: value for name, value in defaults.items() if name not in given}
         return key(*arguments, **keywords, **omitted)
 
-    return build if defaults else key
+    return build if defaults else key, others
 
 
 @dataclass(frozen=True, slots=True)
@@ -307,7 +309,6 @@ class _Field:
 class _Template:
     """A parsed template."""
 
-    text: str
     pattern: TemplatePattern
     fields: tuple[_Field, ...]
 
@@ -319,9 +320,7 @@ class _Template:
             if name is not None:
                 found.append(_Field(name, conversion, spec or ""))
                 literals.append("")
-        return cls(
-            template, TemplatePattern(KeyLayout.of(literals), [each.name for each in found]), tuple(found)
-        )
+        return cls(TemplatePattern(KeyLayout.of(literals), [each.name for each in found]), tuple(found))
 
     def render(self, named: Mapping[str, Any], declared: Mapping[str, Declared]) -> str:
         return self.pattern.layout.join(

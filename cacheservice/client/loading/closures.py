@@ -1,10 +1,11 @@
-"""Notices when copies of a cached function enclose different values, which their keys do not tell apart.
+"""Takes the fingerprint of the values that a cached function encloses, which its keys do not tell apart.
 
-    def orders_page(user_id):
+    def orders_page(user):
         @cache.cached("orders:{year}")
-        def orders(year): ...  # It uses user_id.
+        def orders(year): ...  # It uses user.
 
-Only scalars are compared. Other objects, such as connections and lists, differ without changing a result.
+Equal values have the same fingerprint in every process. An entry carries that of the call which has made it,
+and serves no other (values/fingerprinted.py). Taking one runs no query.
 """
 
 from __future__ import annotations
@@ -12,97 +13,188 @@ from __future__ import annotations
 import dis
 import inspect
 import logging
-from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
-from dataclasses import dataclass
-from enum import Enum
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import fields
 from functools import lru_cache, partial
 from hashlib import sha256
 from itertools import chain, pairwise, repeat
-from types import CodeType, FunctionType, MethodType
+from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any, Final
 
-from cacheservice.client.spelling import SCALARS, spell
+from cacheservice.client.loading.enclosed_kinds import Kind, kind_of
+from cacheservice.client.spelling import spell
+from cacheservice.client.values.values import FINGERPRINT_BYTES
 
-MAX_FUNCTIONS: Final = 10_000
-"""How many pairs of a function and a template are remembered. The least recently decorated one goes."""
-_MAX_DEPTH: Final = 8
-"""Of functions that wrap or enclose each other, and of tuples."""
+_MAX_DEPTH: Final = 32
+"""Of functions that wrap or enclose each other, and of values within values."""
 _UNBOUND: Final = object()
-_FUNCTIONS: Final = (FunctionType, MethodType, partial)
 
 _log = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
-class _First:
-    """What the first copy of a function has enclosed."""
+class Enclosed:
+    """What a function has enclosed at one moment."""
 
-    digests: dict[str, dict[str, bytes]]
-    """By the moment of the comparison, and the name of the variable."""
-    reported: set[str]
+    def __init__(self, function: Any, defaults: Mapping[str, Any], ignored: Collection[str]) -> None:
+        self._source = function, defaults, ignored
+        walk, texts = _Walk(ignored), []
+        self._obstacle = ""
+        for name, value in chain(walk.variables(function), defaults.items()):
+            try:
+                if name not in ignored and (text := walk.text(value, _MAX_DEPTH)):
+                    texts.append((name, text))
+            except _Incomparable as error:
+                self._obstacle, texts = str(error), [(name, "")]
+                break
+        self._reads = walk.reads
+        self._names = sorted({name for name, _ in texts})
+        self.is_comparable = not self._obstacle
+        """Whether other callers may get the results."""
+        self.fingerprint = sha256(ascii(texts).encode()).digest()[:FINGERPRINT_BYTES] if texts else b""
+        """Empty if no value counts."""
 
+    def is_current(self) -> bool:
+        """Whether the function still encloses equal values."""
+        return self.is_untouched() or Enclosed(*self._source).fingerprint == self.fingerprint
 
-FIRST_COPIES: Final[OrderedDict[bytes, _First]] = OrderedDict()
+    def is_untouched(self) -> bool:
+        """Whether each variable and field that was looked at still has the same object."""
+        for read, value in self._reads:  # noqa: SIM110  (each hit asks, and `all` takes twice as long)
+            if read() is not value:
+                return False
+        return True
+
+    def warn(self) -> None:
+        """Says once why the function runs without the cache. It shows no value, since any may be secret."""
+        _warn(_name_of(self._source[0]), tuple(self._names), self._obstacle)
 
 
 class Closure:
-    """The variables that a decorated function has besides its parameters and its module's globals.
+    """The variables that a decorated function has besides its parameters and its module's globals."""
 
-    They are compared when it is decorated, and again at its first call, since they may be assigned between.
-    """
-
-    def __init__(self, function: Callable[..., Any], template: str, ignored: Collection[str]) -> None:
-        self._function, self._template, self._ignored = function, template, ignored
-        self._verdict: bool | None = None if self._compare("decoration") else False
+    def __init__(
+        self, function: Callable[..., Any], ignored: Collection[str], unkeyed: Mapping[str, Any]
+    ) -> None:
+        """`unkeyed` has the defaults of the parameters that the key may leave out although they count."""
+        self._function, self._ignored = function, ignored
+        self._defaults = unkeyed if any(map(_has_copies, _layers(function))) else {}
+        self._last: Enclosed | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        """Another process has a first copy of its own."""
-        return vars(self) | {"_verdict": False if self._verdict is False else None}
+        return vars(self) | {"_last": None}
 
-    def is_like_first(self) -> bool:
-        """Whether it encloses the same scalars as the first copy with this template."""
-        if self._verdict is None:
-            self._verdict = self._compare("call")
-        return self._verdict
+    def now(self) -> Enclosed:
+        """Each call has to ask, because a variable may be assigned at any time, as by a loop over users."""
+        last = self._last
+        if last is None or not last.is_untouched():
+            last = self._last = Enclosed(self._function, self._defaults, self._ignored)
+        return last
 
-    def _compare(self, moment: str) -> bool:
-        if not (variables := list(_variables(self._function))):
-            return True
-        digests: dict[str, bytes] = {}
-        origin = _origin(self._function)
-        for name, value in variables:
-            if name not in self._ignored and (texts := list(self._scalars(value, {origin}, _MAX_DEPTH))):
-                digests[name] = _digest(digests.get(name), texts)
-        first = _first_copy(_digest(origin, self._template))
-        different = {name for name, _ in digests.items() ^ first.digests.setdefault(moment, digests).items()}
-        for name in sorted(different - first.reported):
-            first.reported.add(name)
-            _log.warning(
-                "%s encloses different values of %s, which the key %r leaves out, so only the copies with the"
-                " first value use the cache: make it a parameter, or pass ignore=[%r] if the result is the"
-                " same for all values",
-                *(origin[0], name, self._template, name),
-            )
-        return not different
 
-    def _scalars(self, value: Any, seen: set[object], depth: int) -> Iterator[str]:
-        """Yields a text for a scalar, or for those in a tuple, in a frozenset, or in a function's closure."""
-        kind = type(value)  # Not isinstance, which makes a lazy proxy load its object.
-        if value is None or issubclass(kind, (*SCALARS, Enum)):
-            yield f"{kind.__name__}({_text(value)})"
-        elif depth and issubclass(kind, tuple | frozenset):
-            parts = [texts for each in value if (texts := list(self._scalars(each, seen, depth - 1)))]
-            if parts:
-                yield str(parts if issubclass(kind, tuple) else sorted(parts))
-        elif depth and kind in _FUNCTIONS and seen.isdisjoint((id(value), _origin(value))):
-            seen.add(id(value))
-            defaults = getattr(value, "__defaults__", None) or ()
-            keywords = getattr(value, "keywords" if kind is partial else "__kwdefaults__", None) or {}
-            for name, each in (*_variables(value), *keywords.items(), ("", defaults)):
-                if name not in self._ignored:
-                    yield from self._scalars(each, seen, depth - 1)
+class _Incomparable(Exception):
+    """A value may stand for a user, but cannot be told from others. The message says what it is."""
+
+
+class _Walk:
+    """Spells enclosed values, and notes in `reads` where it has found those that can be replaced."""
+
+    def __init__(self, ignored: Collection[str]) -> None:
+        self.reads: list[tuple[Callable[[], object], object]] = []
+        self._ignored = ignored
+        self._seen: dict[int, tuple[object, str]] = {}
+        """The texts of objects with parts, by id. Keeping the objects keeps their ids from being reused."""
+
+    def _read(self, read: Callable[..., Any], *arguments: Any) -> Any:
+        again = partial(read, *arguments)
+        self.reads.append((again, value := again()))
+        return value
+
+    def variables(self, function: Any) -> list[tuple[str, Any]]:
+        """Returns those of a function and of all that it wraps, except for our own decorators' variables."""
+        found: list[tuple[str, Any]] = []
+        for layer in _layers(function):
+            self._seen.setdefault(id(layer), (layer, ""))
+            if isinstance(layer, FunctionType):
+                if not str(layer.__globals__.get("__name__")).startswith("cacheservice."):
+                    counters = _counters(layer.__code__)
+                    found += [
+                        (name, self._read(_contents, cell))
+                        for name, cell in _cells(layer)
+                        if not (name in counters and type(_contents(cell)) in (int, float))
+                    ]
+            elif kind_of(layer) is Kind.DATACLASS:
+                del self._seen[id(layer)]
+                found.append(("self", layer))
+            else:
+                found += _bound_arguments(layer)
+        return found
+
+    def text(self, value: Any, depth: int) -> str:
+        """Returns a text that no different value has, or "" if nothing in the value counts."""
+        kind = kind_of(value)
+        if kind is Kind.OTHER:
+            return ""
+        if kind is Kind.SCALAR:
+            return f"{type(value).__name__}({_spelled(value)!r})"
+        if not depth:
+            raise _Incomparable("a value that is nested too deeply")
+        if kind is Kind.WERKZEUG_PROXY:
+            return self.text(self._read(_proxied, value), depth - 1)
+        if kind is Kind.DJANGO_LAZY:
+            if type(target := self._read(_field, value, "_wrapped")) is object:
+                raise _Incomparable("a lazy object that has not been loaded")
+            return self.text(target, depth - 1)
+        if id(value) not in self._seen:
+            self._seen[id(value)] = value, ""  # It may lead back to itself.
+            parts = self._parts(kind, value, depth - 1)
+            self._seen[id(value)] = value, sha256(ascii(parts).encode()).hexdigest() if parts else ""
+        return self._seen[id(value)][1]
+
+    def _parts(self, kind: Kind, value: Any, depth: int) -> list[Any]:
+        match kind:
+            case Kind.ENUM:  # Combined flags may have no name.
+                return [_name_of(type(value)), value.name or value.value]
+            case Kind.TUPLE:
+                return self._texts(enumerate(tuple.__iter__(value)), depth)
+            case Kind.FROZENSET:
+                return sorted(filter(None, [self.text(each, depth) for each in value]))
+            case Kind.DATACLASS:
+                own = [(each.name, self._read(_field, value, each.name)) for each in fields(value)]
+                return (texts := self._texts(own, depth)) and [_name_of(type(value)), texts]
+            case Kind.FUNCTION:
+                named = chain(self.variables(value), *map(_defaults, filter(_has_copies, _layers(value))))
+                return self._texts([each for each in named if each[0] not in self._ignored], depth)
+            case Kind.DJANGO_MODEL | Kind.SQLALCHEMY_MODEL:
+                key = self._django_key(value) if kind is Kind.DJANGO_MODEL else self._sqlalchemy_key(value)
+                return [_name_of(type(value)), *[self._key_text(each, depth) for each in key]]
+            case _:
+                raise _Incomparable("a request")
+
+    def _texts(self, named: Iterable[tuple[object, Any]], depth: int) -> list[Any]:
+        return [(name, text) for name, value in named if (text := self.text(value, depth))]
+
+    def _django_key(self, row: Any) -> list[Any]:
+        meta = row._meta  # noqa: SLF001
+        return [
+            self._read(_field_in_dict, row, each.attname) for each in getattr(meta, "pk_fields", [meta.pk])
+        ]
+
+    def _sqlalchemy_key(self, row: Any) -> list[Any]:
+        """Prefers the identity, which outlasts the expiry of the attributes."""
+        state = row._sa_instance_state  # noqa: SLF001
+        if (key := self._read(getattr, state, "key")) is not None:
+            _, identity, shard = key
+            return [*identity] if shard is None else [*identity, shard]
+        names = [state.mapper.get_property_by_column(each).key for each in state.mapper.primary_key]
+        return [self._read(_field_in_dict, row, name) for name in names]
+
+    def _key_text(self, column: Any, depth: int) -> str:
+        if column is not None and (text := self.text(column, depth)):
+            return text
+        has_own_text = any("__str__" in vars(base) for base in type(column).__mro__[:-1])
+        if column is None or not has_own_text or hasattr(column, "resolve_expression"):
+            raise _Incomparable("an object without a known primary key")
+        return str(column)
 
 
 def enclosed_names(function: Callable[..., Any]) -> set[str]:
@@ -115,26 +207,33 @@ def enclosed_values(function: Callable[..., Any]) -> Iterator[Any]:
     yield from function.keywords.values() if isinstance(function, partial) else ()
 
 
-def _first_copy(identity: bytes) -> _First:
-    first = FIRST_COPIES.setdefault(identity, _First({}, set()))
-    with suppress(KeyError):  # Another thread has removed it.
-        FIRST_COPIES.move_to_end(identity)
-        if len(FIRST_COPIES) > MAX_FUNCTIONS:
-            FIRST_COPIES.popitem(last=False)
-    return first
+@lru_cache(1_024)
+def _warn(function: str, names: tuple[str, ...], obstacle: str) -> None:
+    _log.warning(
+        "%s runs without the cache, because it encloses %s. Make a parameter of what decides the result,"
+        " and put that into the key; pass ignore=%r only if the result is the same for all values",
+        function,
+        f"{obstacle} in {names[0]}"
+        if obstacle
+        else f"other values in {', '.join(names)} than the call that made its entry",
+        list(names),
+    )
 
 
-def _origin(function: Any) -> tuple[str, str, int]:
-    """Returns the name, file and line that all copies of a function have."""
-    *_, inner = _layers(function)
-    if isinstance(inner, FunctionType):
-        return inner.__code__.co_qualname, inner.__code__.co_filename, inner.__code__.co_firstlineno
-    return getattr(inner, "__qualname__", type(inner).__qualname__), "", 0
+forget_warnings: Final = _warn.cache_clear
+
+
+def _name_of(definition: Any) -> str:
+    """Returns the name of a class or function, which is the same in the children of multiprocessing."""
+    while isinstance(definition, partial):
+        definition = definition.func
+    named = definition if hasattr(definition, "__qualname__") else type(definition)
+    return f"{named.__module__}.{named.__qualname__}".replace("__mp_main__", "__main__")
 
 
 def _layers(function: Any) -> Iterator[Any]:
     """Yields a function, and those that it wraps as a decorator, a partial or a bound method."""
-    for _ in range(4 * _MAX_DEPTH):
+    for _ in range(_MAX_DEPTH):
         yield function
         if isinstance(function, partial):
             function = function.func
@@ -145,19 +244,46 @@ def _layers(function: Any) -> Iterator[Any]:
 
 
 def _variables(function: Any) -> Iterator[tuple[str, Any]]:
-    """Yields the names and values of the free variables, and of the parameters that are already bound."""
     for layer in _layers(function):
-        if isinstance(layer, partial):
-            yield from zip(_positional_names(layer.func), layer.args, strict=False)
-        elif isinstance(layer, MethodType):
-            yield next(_positional_names(layer.__func__)), layer.__self__
-        elif isinstance(layer, FunctionType):
-            for name, cell in zip(layer.__code__.co_freevars, layer.__closure__ or (), strict=True):
-                value = _UNBOUND
-                with suppress(ValueError):  # The enclosing function is yet to assign it.
-                    value = cell.cell_contents
-                is_counter = type(value) in (int, float) and name in _counters(layer.__code__)
-                yield name, _UNBOUND if is_counter else value
+        if isinstance(layer, FunctionType):
+            yield from ((name, _contents(cell)) for name, cell in _cells(layer))
+        elif kind_of(layer) is Kind.DATACLASS:
+            yield "self", layer
+        else:
+            yield from _bound_arguments(layer)
+
+
+def _cells(function: FunctionType) -> Iterator[tuple[str, CellType]]:
+    return zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+
+
+def _bound_arguments(layer: Any) -> Iterable[tuple[str, Any]]:
+    if isinstance(layer, partial):
+        return zip(_positional_names(layer.func), layer.args, strict=False)
+    return (
+        [(next(_positional_names(layer.__func__)), layer.__self__)] if isinstance(layer, MethodType) else ()
+    )
+
+
+def _has_copies(layer: Any) -> bool:
+    """Whether it may exist several times with different defaults, unlike a function of a module or class."""
+    return isinstance(layer, partial) or (
+        isinstance(layer, FunctionType) and "<" in layer.__code__.co_qualname
+    )
+
+
+def _defaults(layer: Any) -> Iterable[tuple[str, Any]]:
+    if isinstance(layer, partial):
+        return layer.keywords.items()
+    names = reversed(layer.__code__.co_varnames[: layer.__code__.co_argcount])
+    by_position = zip(names, reversed(layer.__defaults__ or ()), strict=False)
+    return chain(by_position, (layer.__kwdefaults__ or {}).items())
+
+
+def _positional_names(function: Callable[..., Any]) -> Iterator[str]:
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    names = code.co_varnames[isinstance(function, MethodType) : code.co_argcount] if code else ()
+    return chain(names, repeat("args"))
 
 
 @lru_cache(1_024)
@@ -170,19 +296,35 @@ def _counters(code: CodeType) -> frozenset[str]:
     )
 
 
-def _positional_names(function: Callable[..., Any]) -> Iterator[str]:
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    names = code.co_varnames[isinstance(function, MethodType) : code.co_argcount] if code else ()
-    return chain(names, repeat("args"))
+def _contents(cell: CellType) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:  # The enclosing function is yet to assign it.
+        return _UNBOUND
 
 
-def _text(scalar: Any) -> str:
+def _field(owner: object, name: str) -> Any:
+    """Reads an attribute without the hooks of a proxy."""
+    try:
+        return object.__getattribute__(owner, name)
+    except AttributeError:
+        return _UNBOUND
+
+
+def _field_in_dict(row: object, name: str) -> Any:
+    """Reads a column without its descriptor, which would load a missing one."""
+    return vars(row).get(name)
+
+
+def _proxied(proxy: Any) -> Any:
+    try:
+        return proxy._get_current_object()  # noqa: SLF001
+    except RuntimeError:  # Outside a request.
+        return _UNBOUND
+
+
+def _spelled(scalar: Any) -> str:
     try:
         return spell(scalar)
     except TypeError, ValueError:  # It holds more than its base class, or has too many digits.
         return hex(scalar) if type(scalar) is int else repr(scalar)
-
-
-def _digest(*parts: object) -> bytes:
-    """Takes the place of values, which may be large or secret."""
-    return sha256(ascii(parts).encode()).digest()

@@ -14,19 +14,19 @@ from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, cast, get_args, g
 from cacheservice.client.loading.call_keys import CallKeys
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.parameters import globals_of, signature_of
-from cacheservice.client.loading.uncached import bypass
+from cacheservice.client.loading.uncached import Reason, bypass
 from cacheservice.client.transactions import follow_django
 from cacheservice.client.values.codecs import Codec
 from cacheservice.client.values.typed import allows_none, codec_for_result, follows_annotations, has_type
-from cacheservice.client.values.values import Values
+from cacheservice.client.values.values import Inputs, Values
 from cacheservice.errors import LoadFailed
 
 Arguments = ParamSpec("Arguments")
 T = TypeVar("T")
 Removed = TypeVar("Removed")
 
-Read = Callable[[str, CachingOptions, Callable[[], Any]], Any]
-"""Reads through the cache, given the key, the options, and the call of the function itself."""
+Read = Callable[[str, CachingOptions, Callable[[], Any], Inputs | None], Any]
+"""Reads through the cache, given the key, the options, the call of the function, and what that encloses."""
 
 
 class Cached(Generic[Arguments, T, Removed]):
@@ -264,10 +264,15 @@ def _through_cache(
         call = keys.call(arguments, keywords)
         # dill cannot pickle a closure that has a recursive function in a cell.
         load = functools.partial(keys.function, *call.arguments, **call.keywords)
-        if reason := keys.conflict(call):  # It still needs a permit, and its result gets the declared type.
-            return read(*bypass(call.key, options, reason), load)
-        tags = keys.tags(call)
-        return read(call.key, replace(options, tags=tags) if tags else options, load)
+        enclosed = keys.closure.now()
+        # Without the cache, it still needs a permit, and its result gets the declared type.
+        if not enclosed.is_comparable:
+            enclosed.warn()
+            return read(*bypass(call.key, options, Reason.CLOSURE), load, None)
+        if keys.is_taken(call):
+            return read(*bypass(call.key, options, Reason.OTHER_TEMPLATE), load, None)
+        own = replace(options, tags=tags) if (tags := keys.tags(call)) else options
+        return read(call.key, own, load, enclosed if enclosed.fingerprint else None)
 
     def call_sync(*arguments: Any, **keywords: Any) -> Any:
         try:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from inspect import getattr_static, isfunction
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from cacheservice.client.values.arguments import are_bytes_below, checked_uint64
 from cacheservice.client.values.codecs import Codec, MsgspecCodec, Value
@@ -21,6 +21,14 @@ COMPRESSED = b"\xc1CSz"
 """Marker of a compressed value. A zlib stream (RFC 1950) follows."""
 UNCHANGED = b"\xc1CS="
 """Marker of an uncompressed value that itself starts with one of the markers."""
+FINGERPRINTED = COMPRESSED + b"\xff"
+"""Marker of a cached function's result that depends on enclosed values. Their fingerprint follows, and then,
+unless the result is None, HAS_VALUE and the stored value.
+
+No zlib stream begins like this, so for a reader that does not know the marker, the value is undecodable.
+"""
+FINGERPRINT_BYTES = 16
+HAS_VALUE = b"="
 MAX_BYTES = 64 * 1024 * 1024
 """Maximum size before compression, in bytes. Larger values are not compressed."""
 
@@ -39,7 +47,12 @@ def compress(data: bytes, above: int) -> bytes:
 
 
 def decompress(data: bytes) -> bytes:
-    """Reverses `compress`. Raises ValueError or zlib.error for bytes that it cannot have produced."""
+    """Drops a fingerprint, and reverses `compress`. Raises ValueError or zlib.error if there is no value."""
+    if data.startswith(FINGERPRINTED):
+        rest = data[len(FINGERPRINTED) + FINGERPRINT_BYTES :]
+        if not rest.startswith(HAS_VALUE):
+            raise ValueError("it records that a cached function has returned None")
+        data = rest[len(HAS_VALUE) :]
     if data.startswith(UNCHANGED):
         return data[len(UNCHANGED) :]
     if not data.startswith(COMPRESSED):
@@ -83,11 +96,29 @@ class _Counts:
     """Number of values read so far, by a client and its views, that could not be decoded."""
 
 
+class Inputs(Protocol):
+    """What a loaded value depends on besides its key."""
+
+    fingerprint: bytes
+
+    def is_current(self) -> bool:
+        """Whether they have not changed since the fingerprint was taken."""
+
+    def warn(self) -> None:
+        """Logs that they keep a call from using the cache."""
+
+
 class Values(Generic[Value]):
     """Encodes values with the codec and compresses large ones (above `compress_above` bytes), and back.
 
     Without a codec, values are bytes. Compressed values are read whatever `compress_above` is.
     """
+
+    inputs: Inputs | None = None
+    header = b""
+    """What its values begin with, if they have a fingerprint."""
+    absence: bytes | None = None
+    """What is stored for a loaded None, if that is not one of the nodes' absences."""
 
     def __init__(self, codec: Codec[Value] | None, compress_above: int | None) -> None:
         if isinstance(codec, type) and isfunction(getattr_static(codec, "encode", None)):
@@ -139,7 +170,7 @@ class Values(Generic[Value]):
         codec: Any = self.codec
         value: Any
         try:
-            value = decompress(data) if data.startswith(_MARKED) else data
+            value = _unmarked(data, reading) if data.startswith(_MARKED) else data
             if reading is _LOADED and type(codec) is PydanticCodec:
                 value = codec.decode_loaded(value)
             elif len(data) == 1 and reading is _ENTRY and isinstance(codec, MsgspecCodec) and data.isdigit():
@@ -170,6 +201,12 @@ class Values(Generic[Value]):
             return False
         return True
 
+    def is_foreign(self, data: bytes | None) -> bool:
+        """Whether a cached function has made the value from other enclosed values than this reader has."""
+        if data is None or not data.startswith(FINGERPRINTED):
+            return False
+        return not (self.header and data.startswith(self.header))
+
     def read(self, key: str, data: bytes, default: Default, reading: Reading = _ENTRY) -> Value | Default:
         """Decodes a value. Returns `default` if that fails, so that undecodable values count as misses."""
         if data < self.plain_below:
@@ -177,6 +214,8 @@ class Values(Generic[Value]):
         try:
             return self.decode(key, data, reading)
         except UndecodableValue as error:
+            if self.is_foreign(data):
+                return default
             self.counts.undecodable += 1
             level = logging.WARNING if self.counts.undecodable == 1 else logging.DEBUG
             _log.log(level, "%s; undecodable values count as misses", error)
@@ -229,6 +268,12 @@ class _Stored(Values[bytes]):
 
 STORED: Final = _Stored(None, None)
 """The conversion for a view that has the bytes as the nodes store them, with their markers."""
+
+
+def _unmarked(data: bytes, reading: Reading) -> bytes:
+    if reading is _LOADED and data.startswith(FINGERPRINTED):
+        raise ValueError("a cached function has made it from the values that it encloses")
+    return decompress(data)
 
 
 def _describe_error(error: Exception) -> str:
