@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import threading
 import time
 from types import SimpleNamespace, TracebackType
@@ -30,7 +31,13 @@ except ImportError:
 __all__ = ["CacheLock", "LockError", "LockNotOwnedError"]
 
 HOLDER_MARK: Final = b"\xfflock:"
-"""Precedes a lock's token, to tell it from an unreadable value, which `get_or_set` replaces."""
+"""Precedes a lock's token, to tell it from an unreadable value, which `get_or_set` and `add` replace."""
+_BARE_TOKEN: Final = re.compile(rb"[0-9a-f]{32}")
+"""The value of our clients' own locks, and of redis-py's."""
+
+
+def is_lock(data: bytes) -> bool:
+    return data.startswith(HOLDER_MARK) or _BARE_TOKEN.fullmatch(data) is not None
 
 
 class CacheLock:

@@ -11,7 +11,15 @@ from django.core.exceptions import ImproperlyConfigured
 
 from cacheservice import NearCache, SyncClient
 
-_OWN: Final = ("namespace", "serializer", "tenants", "wait", "follow_transactions", "raise_errors")
+_OWN: Final = (
+    "namespace",
+    "serializer",
+    "tenants",
+    "tenant_sessions",
+    "wait",
+    "follow_transactions",
+    "raise_errors",
+)
 _KNOWN: Final = frozenset([*_OWN, *signature(SyncClient).parameters]) - {"targets"}
 
 _ADVICE: Final = {

@@ -16,7 +16,7 @@ from cacheservice.client.transactions.transaction import Transaction
 from cacheservice.contrib.django_recent_reads import MAX_NUMBER_BYTES, RecentReads
 from cacheservice.contrib.key_patterns import KeyPattern
 from cacheservice.contrib.pending_changes import PendingChanges, Watch, Write, is_added, watch
-from cacheservice.contrib.shared_client import SharedClient
+from cacheservice.contrib.shared_client import IsReadable, SharedClient
 from cacheservice.rpc.channel import real_time
 
 T = TypeVar("T")
@@ -101,10 +101,10 @@ class Transactions:
     def waiting(self, key: str) -> Write | None:
         return next((each.writes[key] for each in self._pending() if key in each.writes), None)
 
-    def ttl(self, key: str) -> float | None:
+    def ttl(self, key: str, is_readable: IsReadable) -> float | None:
         if self.covers(key):
             return None if (write := self.waiting(key)) is None else write.ttl
-        return self._shared.ttl(key)
+        return self._shared.ttl(key, is_readable)
 
     def keys(self, prefix: str) -> Iterator[str]:
         yield from [key for each in self._pending() for key in each.writes if key.startswith(prefix)]
@@ -126,7 +126,7 @@ class Transactions:
             for each in self._open():  # Even without a query, it may have used objects that were read before.
                 note_transaction(each)
             is_queried = self._statements() != statements
-            is_held = self._is_private() and self.hold(key, data, ttl, began, is_queried=is_queried)
+            is_held = self.is_private() and self.hold(key, data, ttl, began, is_queried=is_queried)
             return b"" if is_held else data
 
         return self._shared.load(key, load, ttl)
@@ -134,7 +134,8 @@ class Transactions:
     def _statements(self) -> int:
         return sum(each.statements for each in self._open())
 
-    def _is_private(self) -> bool:
+    def is_private(self) -> bool:
+        """Whether the caller may have read rows that are not committed."""
         return any(each.writes or each.level() is Level.READ_UNCOMMITTED for each in self._open())
 
     def keeps_private(self, key: str, data: bytes, ttl: float, *, is_constant: bool) -> bool:
@@ -142,12 +143,8 @@ class Transactions:
         if is_constant and not (self._writers() or self.covers(key)):
             return False
         has_snapshot = any(each.reads_since() < inf for each in self._open())
-        must_wait = has_snapshot or self._is_private() or self.covers(key)
+        must_wait = has_snapshot or self.is_private() or self.covers(key)
         return must_wait and self.hold(key, data, ttl, is_queried=not is_constant)
-
-    def keeps_added_rows(self, key: str, data: bytes, ttl: float) -> bool:
-        """Takes over the rows of an `add` as a loaded value, if they may be uncommitted and are missing."""
-        return self._is_private() and self.get(key) is None and self.hold(key, data, ttl)
 
     def hold(
         self, key: str, data: bytes, ttl: float, began: float | None = None, *, is_queried: bool = True
@@ -186,7 +183,7 @@ class Transactions:
         is_count: Callable[[str, bytes | None], bool] | None = None,
     ) -> bool:
         """`is_count` says whether the key's new value only counts one more than the one that was read."""
-        if all(map(_is_session, values)) or not self._is_private():
+        if all(map(_is_session, values)) or not self.is_private():
             return self._set_now(values, ttl)
         writers, is_retained = self._writers(), self._shared.is_retained(self._scope)
         may_fill = not is_retained and all(each.began > -inf for each in writers)

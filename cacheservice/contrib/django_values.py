@@ -13,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from cacheservice.contrib import pickles
-from cacheservice.contrib.django_lock import HOLDER_MARK
+from cacheservice.contrib.django_lock import is_lock
 from cacheservice.contrib.pickles import Format, Untrusted
 from cacheservice.errors import format_key
 from cacheservice.util.interruptions import raise_if_interrupted
@@ -23,6 +23,7 @@ _log = logging.getLogger("cacheservice.contrib.django")
 _NO_COUNTER: Final = b"="
 """Marker of a serialized value that would otherwise look like a counter. The serializer's bytes follow."""
 _COUNTER_BITS: Final = 64
+_UNREADABLE: Final = object()
 
 
 class Serializer(Protocol):
@@ -84,9 +85,13 @@ class StoredValues:
             return self._serializer.loads(pickles.verified(_secrets(), key, data))
         except Exception as error:
             raise_if_interrupted(error)
-            if not data.startswith(HOLDER_MARK):
+            if not is_lock(data):
                 _log.warning("treating the undecodable value of %s as a miss: %r", format_key(key), error)
             return default
+
+    def is_present(self, key: str, data: bytes | None) -> bool:
+        """Whether the key has a value that can be read, or a lock."""
+        return data is not None and (is_lock(data) or self.decode(key, data, _UNREADABLE) is not _UNREADABLE)
 
     def moved(self, source: str, target: str, data: bytes) -> bytes:
         """Returns an entry's bytes for another key. Only a valid signature is renewed."""

@@ -258,6 +258,11 @@ class Exchange:
             if policy.cache.failed_writes.covers(key, lookup.options.tags):
                 return await self._pass(lookup, key, "an invalidation has not reached the cache yet")
             claim = await policy.cache.claim(key)
+            response = StoredResponse.from_bytes(claim.value) if claim.value else None
+            if response is None and claim.value and claim.load is None:
+                await policy.cache.discard_unreadable(key, _is_readable)
+                claim = await policy.cache.claim(key)
+                response = StoredResponse.from_bytes(claim.value)
             if claim.load is None and claim.value == _PASS:
                 return await self._pass(lookup, key, "an earlier response could not be cached")
         except _RouteFailed as failure:
@@ -272,7 +277,6 @@ class Exchange:
         if claim.load is not None:
             self._status = "fwd=miss" if claim.load.current is None else "fwd=stale"
             return False
-        response = StoredResponse.from_bytes(claim.value)
         return self._use(lookup, response, "fwd=miss; collapsed" if claim.has_waited else "hit")
 
     async def _pass(self, lookup: _Lookup, key: str, reason: str) -> bool:
@@ -509,6 +513,10 @@ class Exchange:
         """Drops the lease if the request has ended without a response, so that another request takes it."""
         if self._lookup is not None and self._lookup.load is not None:
             self._lookup.policy.cache.abandon(self._lookup.load)
+
+
+def _is_readable(_key: str, data: bytes) -> bool:
+    return data == _PASS or StoredResponse.from_bytes(data) is not None
 
 
 def _is_changed(lookup: _Lookup, sent: StoredResponse) -> bool:

@@ -82,8 +82,8 @@ def test_django_takes_foreign_pickles_for_misses(node: str, stranger: SyncClient
         stranger.set("django:foreign:1:k", data)
         assert cache.get("k") is None
         assert cache.get_many(["k"]) == {}
-        assert cache.get("k", version=cache.incr_version("k")) is None
-        stranger.set("django:foreign:1:k", data)
+        with pytest.raises(ValueError, match="not found"):
+            cache.incr_version("k")
         assert cache.get_or_set("k", lambda: OBJECT) == cache.get("k") == OBJECT
     assert cache.get("own", version=cache.incr_version("own")) == OBJECT
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import grpc
 import httpx
 import pytest
+from django.core.exceptions import ImproperlyConfigured
 from dogpile.cache.exception import ValidationError
-from fastapi import Depends, FastAPI, Header
+from fastapi import BackgroundTasks, Depends, FastAPI, Header
+from fastapi.responses import StreamingResponse
 
-from cacheservice import Client, SyncClient
+from cacheservice import Client, SyncClient, Tenants
 from cacheservice.contrib.dogpile import CacheServiceBackend
 from cacheservice.contrib.fastapi import ResponseCache
 from cacheservice.contrib.grpc import AsyncCacheInterceptor, CacheInterceptor
@@ -28,7 +31,10 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
 async def test_django_keeps_tenants_apart_but_not_their_sessions(node: str) -> None:
-    cache, session = cache_at(node, secrets.token_hex(4), tenants=TENANTS), "django.contrib.sessions.cache1"
+    cache, session = (
+        cache_at(node, secrets.token_hex(4), tenants=TENANTS, tenant_sessions="shared"),
+        "django.contrib.sessions.cache1",
+    )
     long = "x" * 4_000
     for name in "abc":
         with acting_for(name):
@@ -51,6 +57,99 @@ async def test_django_keeps_tenants_apart_but_not_their_sessions(node: str) -> N
             refused()
 
 
+@pytest.mark.parametrize(
+    "options", [{"tenants": TENANTS, "tenant_sessions": True}, {"tenant_sessions": "own"}]
+)
+def test_django_refuses_a_choice_of_sessions_that_cannot_work(options: dict[str, Any]) -> None:
+    with pytest.raises(ImproperlyConfigured, match="tenant_sessions"):
+        cache_at("127.0.0.1:1", **options)
+
+
+def switch_tenant() -> str:
+    """Returns the current tenant, and makes "b" the current one."""
+    name: str = tenant.get()
+    tenant.set("b")
+    return name
+
+
+async def test_django_keeps_the_tenant_for_which_a_call_began(node: str) -> None:
+    cache = cache_at(node, secrets.token_hex(4), tenants=TENANTS)
+    with acting_for("a"):
+        cache.get_or_set("blocking", switch_tenant)
+    with acting_for("a"):
+        await cache.aget_or_set("async", switch_tenant)
+    with acting_for("a"):
+        keys = cache.iter_keys("*")
+    with acting_for("b"):
+        assert (cache.keys("*"), sorted(keys)) == ([], ["async", "blocking"])
+
+
+async def test_django_refuses_each_deletion_without_a_tenant(node: str) -> None:
+    cache = cache_at(node, secrets.token_hex(4), tenants=TENANTS)
+    cache.set("plan:1", 1)
+    with cache.lock("job", timeout=600):
+        for delete in (
+            lambda: cache.delete_many(["plan:1", "job", "user:1"]),
+            lambda: cache.delete_pattern("user:*"),
+            lambda: cache.touch("user:1", 0),
+            lambda: cache.set("user:1", 1, 0),
+            lambda: cache.delete("template.cache.part.1"),
+        ):
+            with pytest.raises(InvalidArgument, match="tenant"):
+                delete()
+    for call in cache.adelete("user:1"), cache.adelete_many(["user:1"]), cache.aclear():
+        with pytest.raises(InvalidArgument, match="tenant"):
+            await call
+    assert cache.get("plan:1") == 1
+
+
+@pytest.mark.parametrize("name", ["a", None])
+async def test_django_finds_and_frees_a_shared_lock_but_no_other_shared_entry(node: str, name: Any) -> None:
+    plain = cache_at(node, prefix := secrets.token_hex(4))
+    cache = cache_at(node, prefix, tenants=TENANTS)
+    with acting_for(name):
+        assert all(cache.lock(key).acquire(blocking=False) for key in "xyz")
+        assert ["x" in cache, await cache.ahas_key("y"), await cache.adelete("x")] == [True] * 3
+        await cache.adelete_many("yz")
+        assert not any(key in cache or cache.lock(key).locked() for key in "xyz")
+    plain.set("x", "of another site")
+    with acting_for("a"):
+        assert ["x" in cache, cache.delete("x"), "x" in plain] == [False, False, True]
+
+
+async def test_fastapi_keeps_the_tenant_for_which_a_request_began(node: str) -> None:
+    responses, calls = ResponseCache(node, namespace=secrets.token_hex(4), tenants=TENANTS, timeout=10), []
+
+    async def authenticate(x_tenant: str = Header("")) -> None:
+        tenant.set(x_tenant)
+
+    app = FastAPI(dependencies=[Depends(authenticate)])
+    app.add_middleware(responses.middleware)
+
+    @app.get("/orders")
+    @responses.cached(ttl=600, shared=True, tags=["orders"])
+    async def orders(tasks: BackgroundTasks, is_stream: bool = False) -> Any:
+        calls.append(switch_tenant())
+        tasks.add_task(tenant.set, None)
+        return StreamingResponse([f'"{calls[-1]}"']) if is_stream else calls[-1]
+
+    @app.post("/orders")
+    async def order(tasks: BackgroundTasks) -> None:
+        tasks.add_task(responses.invalidate_tag, "orders")
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as http:
+        for url in "/orders", "/orders?is_stream=1":
+            assert [(await http.get(url, headers={"x-tenant": name})).json() for name in "abab"] == [*"abab"]
+        assert calls == [*"ab", *"abab"]
+        await http.post("/orders", headers={"x-tenant": "a"})
+        assert [(await http.get("/orders", headers={"x-tenant": name})).json() for name in "ab"] == [*"ab"]
+        assert calls[6:] == ["a"]
+        with pytest.raises(InvalidArgument, match="tenant"):
+            await http.post("/orders")
+    with acting_for(None), pytest.raises(InvalidArgument, match="tenant"):
+        await responses.invalidate("/orders")
+
+
 async def test_fastapi_takes_the_tenant_from_a_dependency(node: str) -> None:
     responses, calls = ResponseCache(node, namespace=secrets.token_hex(4), tenants=TENANTS, timeout=10), []
 
@@ -64,7 +163,7 @@ async def test_fastapi_takes_the_tenant_from_a_dependency(node: str) -> None:
     @responses.cached(ttl=60, tags=["orders"], shared=True)
     async def orders() -> str:
         calls.append(tenant.get())
-        return calls[-1]
+        return str(calls[-1])
 
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as http:
 
@@ -98,6 +197,82 @@ def test_sqlalchemy_removes_for_the_tenant_that_asked(node: str) -> None:
         with session.begin(), acting_for("a"):
             SessionCache(view).invalidate(session, key)
         assert [each.key for each in plain.scan("row:")] == [key.replace(":", ":@t=b:")]
+
+
+def test_sqlalchemy_stores_for_the_tenant_that_began_and_needs_one_to_remove(node: str) -> None:
+    pytest.importorskip("sqlalchemy")
+    from sqlalchemy import create_engine, text
+    from sqlalchemy.orm import Session
+
+    from cacheservice.contrib.sqlalchemy import SessionCache
+
+    namespace, engine = secrets.token_hex(4), create_engine("sqlite://")
+    with SyncClient(node, timeout=10) as plain, Session(engine) as session:
+        cache = SessionCache(plain.with_tenants(TENANTS))
+
+        @cache.cached(namespace + ":{number}")
+        def owner(session: Session, number: int) -> str:
+            session.execute(text("SELECT :number"), {"number": number})
+            return switch_tenant()
+
+        with acting_for("a"):
+            owner(session, 1)
+        session.execute(text("CREATE TABLE written (id INTEGER)"))
+        with acting_for("a"):
+            owner(session, 2)
+        with acting_for("b"):
+            session.commit()
+        assert {each.key.split(":")[1] for each in plain.scan(f"{namespace}:")} == {"@t=a"}
+        for keys, tags in (["user:1"], []), ([], ["users"]):
+            with pytest.raises(InvalidArgument, match="tenant"):
+                cache.invalidate(session, *keys, tags=tags)
+    engine.dispose()
+
+
+def test_write_behind_saves_for_the_tenant_that_wrote_and_needs_one_to_discard(node: str) -> None:
+    key, saved = f"{secrets.token_hex(4)}:1", []
+
+    def save(values: Mapping[str, bytes]) -> None:
+        saved.append((switch_tenant(), values[key]))
+
+    with SyncClient(node, timeout=10) as plain, plain.with_tenants(TENANTS).write_behind(save) as queue:
+        for name in "ac":
+            with acting_for(name):
+                queue.set(key, name.encode())
+        with pytest.raises(InvalidArgument, match="tenant"):
+            queue.discard(key)
+    assert saved == [("a", b"a"), ("c", b"c")]
+
+
+def test_an_interceptor_keeps_the_tenant_for_which_a_call_began(node: str) -> None:
+    item, handled = secrets.token_hex(4), []
+    current = ["a"]
+
+    def handle(_request: pb.Ask, _context: Any) -> pb.Answer:
+        handled.append(current[0])
+        current[0] = "b"
+        return pb.Answer(text=handled[-1])
+
+    with SyncClient(node, timeout=10) as client:
+        interceptor = CacheInterceptor(client.with_tenants(Tenants(lambda: current[0])), pb)
+        server = grpc.server(ThreadPoolExecutor(2), catalog(handle), [interceptor])
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+
+            def call(method: str, name: str) -> Any:
+                rpc: Any = channel.unary_unary(f"/conformance.Catalog/{method}", None, pb.Answer.FromString)
+                current[0] = name
+                return rpc(pb.Ask(id=item).SerializeToString(), metadata=[("authorization", "all")]).text
+
+            assert [call("Get", name) for name in "abab"] == [*"abab"]
+            call("Update", "a")
+            assert [call("Get", name) for name in "ab"] == [*"ab"]
+            with pytest.raises(grpc.RpcError, match="FAILED_PRECONDITION"):
+                call("Update", "")
+        server.stop(0).wait()
+        interceptor.close()
+    assert handled == [*"ab", "a", "a"]
 
 
 def test_dogpile_does_not_ignore_tenants() -> None:
