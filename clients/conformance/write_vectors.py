@@ -168,7 +168,7 @@ def _story(name: str, steps: Steps, stated: int, clients: int) -> dict[str, Any]
 def error_vectors() -> dict[str, list[Any]]:
     """The kinds are spelled out, so that the Python client is tested against them too."""
     states = {
-        "OUTAGE": "08000 08006 08S01 40001 40P01 53200 53300 57014 57P01 58030 25P04 55P03",
+        "OUTAGE": "08000 08006 08S01 40001 40P01 53200 53300 57014 57P01 58030 25P03 25P04 55P03",
         "ANSWER": "42501 02000 P0001 P0002 45000",
         "OTHER": "02001 0A000 22012 23505 25P02 28P01 3D000 42601 42P01 54001 55000 55P02 P0003 XX000",
         "UNKNOWN": "HY000 HYT00 S1000 72000 90067",

@@ -10,13 +10,13 @@ import (
 // All clients have these tables: see clients/conformance/vectors/errors.json.
 var (
 	// Lost connections, rollbacks, exhausted resources, cancellations, failures of I/O, and timeouts.
-	outageStates = []string{"08", "40", "53", "57", "58", "25P04", "55P03"}
+	outageStates = []string{"08", "40", "53", "57", "58", "25P03", "25P04", "55P03"}
 	// Missing privileges, missing rows, and what a procedure raises.
 	answerStates = []string{"42501", "02000", "P0001", "P0002", "45000"}
 	// The same errors in MySQL and MariaDB, which give most of them the state HY000 or 42000.
 	outageNumbers = []int{
 		1021, 1037, 1038, 1040, 1041, 1047, 1053, 1135, 1203, 1205, 1213, 1226, 1317, 1927, 1969,
-		2002, 2003, 2005, 2006, 2013, 2055, 3024, 4031,
+		2002, 2003, 2005, 2006, 2013, 2055, 3024, 3032, 3572, 4031, 9001,
 	}
 	answerNumbers = []int{1044, 1142, 1143, 1227, 1329, 1370, 1643, 1644}
 )
