@@ -231,7 +231,7 @@ class _ErrorKind:
 class _ErrorKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorKind.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     ERROR_KIND_UNSPECIFIED: _ErrorKind.ValueType  # 0
-    """As OUTAGE."""
+    """As OTHER."""
     ERROR_KIND_OUTAGE: _ErrorKind.ValueType  # 1
     """The origin could not answer: a timeout, a refused or lost connection, a database driver's operational error,
     HTTP 408, 429 or 5xx, UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, or a load that this cache has refused.
@@ -250,7 +250,7 @@ class ErrorKind(_ErrorKind, metaclass=_ErrorKindEnumTypeWrapper):
     """What a loader's error means. An old value answers an outage, and never replaces the application's own answer."""
 
 ERROR_KIND_UNSPECIFIED: ErrorKind.ValueType  # 0
-"""As OUTAGE."""
+"""As OTHER."""
 ERROR_KIND_OUTAGE: ErrorKind.ValueType  # 1
 """The origin could not answer: a timeout, a refused or lost connection, a database driver's operational error,
 HTTP 408, 429 or 5xx, UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, or a load that this cache has refused.

@@ -11,6 +11,7 @@ import pytest
 from cacheservice import Client
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.testing import LocalCluster
+from cacheservice.v1.cache_pb2 import ERROR_KIND_OUTAGE
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, CallError, polling
 from clients.conformance.stored import HOUR_MS, ask_for_lease, cause_of_miss, take_lease, until_stored
 
@@ -111,7 +112,9 @@ async def test_a_failed_load_is_reported_to_others(client: Adapter, raw: Client,
     with pytest.raises(CallError, match="LOADER_ERROR"):
         await call
     # Loads are only paused if the client has reported the first of two slow failures.
-    second = pb.ReleaseLeaseRequest(key=key, lease_token=await take_lease(raw, key), error="no database")
+    second = pb.ReleaseLeaseRequest(
+        key=key, lease_token=await take_lease(raw, key), error="no database", error_kind=ERROR_KIND_OUTAGE
+    )
     await raw.nodes.at(raw.nodes.targets[0]).driver.ReleaseLease(second)
     with pytest.raises(CallError, match=r"LOAD_FAILED.*no database"):
         await client("get_or_load", key=key)
@@ -181,7 +184,9 @@ async def test_the_failure_of_a_load_in_the_background_counts(client: Adapter, r
     await client("cancel", call=call.id)
     await asyncio.gather(call, return_exceptions=True)
     await client("loaded", call=call.id, error="no database")
-    second = pb.ReleaseLeaseRequest(key=key, lease_token=await take_lease(raw, key), error="still none")
+    second = pb.ReleaseLeaseRequest(
+        key=key, lease_token=await take_lease(raw, key), error="still none", error_kind=ERROR_KIND_OUTAGE
+    )
     await raw.nodes.at(raw.nodes.targets[0]).driver.ReleaseLease(second)
     with pytest.raises(CallError, match="LOAD_FAILED"):  # Only a second failure pauses the loads.
         await client("get_or_load", key=key)

@@ -16,6 +16,7 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.node.loading.leases import Leases
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import admin_pb2
+from cacheservice.v1.cache_pb2 import ERROR_KIND_OUTAGE
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError, polling, started
 from clients.conformance.stored import HOUR_MS, take_lease
 
@@ -227,7 +228,9 @@ async def test_a_failed_loader_says_how_long_it_has_waited_for_other_loads(
 
     async def fail_inner(token: bytes) -> None:
         await node.driver.ReleaseLease(
-            driver_pb2.ReleaseLeaseRequest(key=inner, lease_token=token, error="down")
+            driver_pb2.ReleaseLeaseRequest(
+                key=inner, lease_token=token, error="down", error_kind=ERROR_KIND_OUTAGE
+            )
         )
 
     monkeypatch.setattr(Leases, "fail", observed)

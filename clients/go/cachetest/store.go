@@ -228,7 +228,7 @@ func (s *store) release(r *driver.ReleaseLeaseRequest) *driver.KeyResult_Release
 	switch found := e.read(r.Error != ""); {
 	case isAnswer && held != nil && e != nil && e.version == held.version:
 		e.StaleSeconds, e.StaleIfErrorSeconds = 0, 0
-	case isAnswer, r.ErrorKind == pb.ErrorKind_ERROR_KIND_OTHER && found.Outcome == pb.GetOutcome_GET_OUTCOME_STALE:
+	case isAnswer, r.ErrorKind != pb.ErrorKind_ERROR_KIND_OUTAGE && found.Outcome == pb.GetOutcome_GET_OUTCOME_STALE:
 	case found.Version != 0:
 		response.Fallback = found
 	}

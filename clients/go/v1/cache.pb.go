@@ -423,7 +423,7 @@ func (TouchOutcome) EnumDescriptor() ([]byte, []int) {
 type ErrorKind int32
 
 const (
-	// As OUTAGE.
+	// As OTHER.
 	ErrorKind_ERROR_KIND_UNSPECIFIED ErrorKind = 0
 	// The origin could not answer: a timeout, a refused or lost connection, a database driver's operational error,
 	// HTTP 408, 429 or 5xx, UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, or a load that this cache has refused.

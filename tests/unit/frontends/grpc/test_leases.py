@@ -159,7 +159,9 @@ async def test_waiters_are_told_of_a_second_slow_failure(cache: Any, clock: Manu
     token = (await leased(cache)).lease_token
     waiting = asyncio.create_task(leased(cache, wait=WAIT))
     clock.advance(500)
-    release = driver_pb2.ReleaseLeaseRequest(key=KEY, lease_token=token, error="down", tags=["t"])
+    release = driver_pb2.ReleaseLeaseRequest(
+        key=KEY, lease_token=token, error="down", tags=["t"], error_kind=pb.ERROR_KIND_OUTAGE
+    )
     assert (await cache.ReleaseLease(release)).outcome == pb.RELEASE_LEASE_OUTCOME_RELEASED
     assert (await cache.ReleaseLease(release)).outcome == pb.RELEASE_LEASE_OUTCOME_UNKNOWN
     release.lease_token, release.error = (await waiting).lease_token, "still down"
@@ -280,11 +282,22 @@ async def test_an_entry_that_outlived_its_time_is_there_for_errors(cache: Any) -
     )
     token = await next_token(cache)
     released = await cache.ReleaseLease(
-        driver_pb2.ReleaseLeaseRequest(key=KEY, lease_token=token, error="down")
+        driver_pb2.ReleaseLeaseRequest(
+            key=KEY, lease_token=token, error="down", error_kind=pb.ERROR_KIND_OUTAGE
+        )
     )
     assert (released.fallback.outcome, released.fallback.value) == (pb.GET_OUTCOME_STALE, b"old")
     told = await leased(cache)
     assert (told.outcome, told.value, told.load_failure.error) == (pb.GET_OUTCOME_STALE, b"old", "down")
+
+
+async def test_a_failure_without_a_kind_gets_no_old_value(cache: Any) -> None:
+    await cache.Set(
+        driver_pb2.SetRequest(key=KEY, value=b"old", ttl_seconds=0.001, stale_if_error_seconds=600)
+    )
+    release = driver_pb2.ReleaseLeaseRequest(key=KEY, lease_token=await next_token(cache), error="denied")
+    assert not (await cache.ReleaseLease(release)).HasField("fallback")
+    assert (await leased(cache)).lease_token
 
 
 async def test_a_known_absence_is_returned_with_its_ttl(cache: Any) -> None:
