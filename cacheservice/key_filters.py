@@ -6,6 +6,8 @@ and removes nothing. Files hold patterns, so the meaning of one must never chang
 
 A flush lists the namespaces that it spares, and a follower gives the shapes of its keys. Watchers and near
 caches hear of the whole prefix. A prefix can have 256 different filters within ten minutes.
+
+The patterns `of_tenant` have no such limit: a node recognizes them, and finds them by a key's mark.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from cacheservice.errors import INVALIDATION_KEY, REFUSED, FailedPrecondition, InvalidArgument
-from cacheservice.keys import RESERVED
+from cacheservice.keys import RESERVED, TENANT_MARK
 
 FILTER_PROTOCOL: Final = 16
 """The first protocol between nodes that has filters."""
@@ -86,6 +88,18 @@ def with_shapes(prefix: str, shapes: Iterable[Shape]) -> str:
     return _pattern(prefix, {"shapes": list(shapes)})
 
 
+def of_tenant(prefix: str, mark: str) -> str:
+    """Returns the pattern for a tenant's keys that begin with a prefix without a colon."""
+    within = Field(("segment",), (), f":{mark}:"), Field(("text",), (), "")
+    return with_shapes(prefix, [within, (Field(("segment",), (), mark),)])
+
+
+def tenant_in(pattern: str) -> str:
+    """Returns the mark of a pattern `of_tenant`, and "" for any other."""
+    found = _OF_TENANT.fullmatch(pattern)
+    return "" if found is None else found[1]
+
+
 def sparing(
     *, by_default: bool = False, exceptions: Iterable[str] = (), only_database_0: bool = False
 ) -> str:
@@ -95,6 +109,15 @@ def sparing(
 
 def _pattern(prefix: str, content: dict[str, object]) -> str:
     return prefix + _MARK + json.dumps(content, ensure_ascii=False, separators=(",", ":"))
+
+
+_OF_TENANT: Final = re.compile(
+    f"[^:{RESERVED}]*"
+    + re.escape(of_tenant("", "MARK"))
+    .replace("MARK", f"({TENANT_MARK}[-.~%\\w]+)", 1)
+    .replace("MARK", r"\1"),
+    re.ASCII,
+)
 
 
 def has_filter(pattern: str) -> bool:

@@ -1,4 +1,4 @@
-"""The namespace of a key, and the keys that stand for Redis's names.
+"""The namespace and the tenant of a key, and the keys that stand for Redis's names.
 
 Redis's names are any bytes, while keys, fields and members are non-empty UTF-8. A name stays as it is, with
 three exceptions:
@@ -27,6 +27,8 @@ DATABASES: Final = 16
 """Number of Redis databases."""
 DATABASE_0_TAG: Final = ""
 """Stands for all keys of database 0 in an invalidation between nodes or regions. No real tag is empty."""
+TENANT_MARK: Final = "@t="
+"""With the name after it, the *mark* that a tenant's keys have; see client/tenants.py."""
 MAX_COUNTED_NAMESPACES: Final = 100
 
 _BASE: Final = ord(RESERVED)
@@ -43,6 +45,17 @@ def namespace_of(key: str) -> str:
     """Returns the part of the key before its first colon; "" if it has no colon."""
     namespace, colon, _ = key.partition(":")
     return namespace if colon else ""
+
+
+def tenant_of(key: str) -> str:
+    """Returns the mark of the key's tenant, which follows its first colon or ends it; "" if it has none."""
+    colon = key.find(":")
+    if colon < 0:
+        start = key.rfind(TENANT_MARK)
+        return key[start:] if start >= 0 else ""
+    end = key.find(":", colon + 1)
+    mark = key[colon + 1 : end] if end > 0 else ""
+    return mark if mark.startswith(TENANT_MARK) else ""
 
 
 class NamespaceCounts:

@@ -1,11 +1,12 @@
 """Which tenant a call is for, and how its keys and tags are stored.
 
-`Scope` is the only place that knows the spelling. Other languages follow clients/conformance/PROTOCOL.md and
-vectors/tenants.json.
+`Scope` spells the names, and nodes read them with `keys.tenant_of`. Other languages follow
+clients/conformance/PROTOCOL.md and vectors/tenants.json.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -19,10 +20,14 @@ from cacheservice.client.spelling import shorten, spell
 from cacheservice.client.values.arguments import checked_text, checked_texts
 from cacheservice.client.values.keys import checked_key
 from cacheservice.errors import InvalidArgument, format_key
-from cacheservice.key_filters import Field, with_shapes
+from cacheservice.key_filters import of_tenant
+from cacheservice.keys import TENANT_MARK
 from cacheservice.limits import MAX_TAG_BYTES
+from cacheservice.util.patterns import prefix_warning
 
-MARK: Final = "@t="
+_log = logging.getLogger(__name__)
+
+MARK: Final = TENANT_MARK
 """Precedes the name of the tenant in a stored key or tag."""
 MAX_TENANT_BYTES: Final = 128
 
@@ -52,6 +57,8 @@ class Tenants:
                 raise ValueError(
                     f"each of shared must be a prefix without '@', such as 'plan:', not {prefix!r}"
                 )
+            if warning := prefix_warning(prefix):
+                _log.warning("Tenants: %s", warning)
 
     def scope(self) -> Scope:
         """Returns the scope of the current tenant."""
@@ -127,19 +134,13 @@ class Scope:
         """Returns what to invalidate for the keys that begin with the prefix."""
         if not checked_text("prefix", prefix) or ":" in prefix or prefix.startswith(self.shared):
             return self.key(prefix)
-        return self._in_namespaces(prefix)
+        return of_tenant(prefix, self._required(prefix))
 
     def everything(self) -> str:
         """Returns what to invalidate for all of the tenant's keys."""
         if not self.mark:
             raise InvalidArgument.of("tenant", "the name of one", repr(self.tenant))
-        return self._in_namespaces("")
-
-    def _in_namespaces(self, prefix: str) -> str:
-        """Returns the pattern for the tenant's keys that begin with a prefix without a colon."""
-        mark, segment = self._required(prefix), ("segment",)
-        within = Field(segment, (), f":{mark}:"), Field(("text",), (), "")
-        return with_shapes(prefix, [within, (Field(segment, (), mark),)])
+        return of_tenant("", self.mark)
 
     def _required(self, name: str) -> str:
         if not self.mark:

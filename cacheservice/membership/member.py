@@ -27,7 +27,7 @@ class Phase(IntEnum):
     """Hands off its entries to other nodes, and still serves requests."""
 
 
-PROTOCOL = 16
+PROTOCOL = 17
 """Version of the protocol between nodes. Raise it with every change that other nodes must know about.
 
 During a rolling update, nodes may use only features that all members support.

@@ -17,7 +17,7 @@ length of each text in characters, and the length of each row's data in bytes, a
 follow in UTF-8, and then all data. By the kind of block, a row is:
 
     fences      a tag, or a prefix with any filter; its `RangeKind` (1 byte), and the version up to which
-                entries are invalid (8 bytes)
+                entries are invalid (8 bytes). A tenant's has a short form (node/tombstones/stored_form.py)
     tombstones  a key; the version of its deletion (8 bytes)
     entries     a key; its packed entry (store/entry.py)
     parts       a key; deltas that build a large collection (node/collections/large.py), before the entry

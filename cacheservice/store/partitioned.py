@@ -79,6 +79,9 @@ class PartitionedStore:
     def sweep_tags(self, tags: list[str]) -> Iterator[None]:
         return chain.from_iterable(store.sweep_tags(tags) for store in self._stores)
 
+    def sweep_tenants(self, marks: list[str]) -> Iterator[None]:
+        return chain.from_iterable(store.sweep_tenants(marks) for store in self._stores)
+
     def sweep_prefixes(self, prefixes: list[str]) -> Iterator[None]:
         for store in self._stores:
             if own := [each for each in prefixes if ":" not in each or self._part(each) is store]:

@@ -15,9 +15,11 @@ from librt.vecs import append, extend, pop, vec
 from mypy_extensions import i16, i64
 
 from cacheservice.errors import EntryTooLarge
+from cacheservice.keys import TENANT_MARK, tenant_of
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.store.evacuation import MIN_MOVED_BYTES, Evacuation
 from cacheservice.store.slots import FIRST_SLOT, PAGE_SHIFT, PAGE_SLOTS, capacity_for
+from cacheservice.store.tenant_column import TenantColumn
 
 SMALL_BYTES: Final = 512
 """Maximum size of a packed entry that is stored inside a page. A larger entry stays a separate object, so
@@ -68,7 +70,18 @@ class Table:
     entries are never empty, and there must be fewer than MAX_SLOTS.
     """
 
-    __slots__ = ("_buckets", "_free", "_large", "_mask", "_pages", "_rows", "_vacant", "changes", "end")
+    __slots__ = (
+        "_buckets",
+        "_free",
+        "_large",
+        "_mask",
+        "_pages",
+        "_rows",
+        "_tenants",
+        "_vacant",
+        "changes",
+        "end",
+    )
 
     def __init__(self) -> None:
         self.end = FIRST_SLOT
@@ -83,6 +96,8 @@ class Table:
         self._large = _untracked_list()
         self._vacant = vec[i16]()
         """Free indexes in `_large`."""
+        self._tenants: TenantColumn | None = None
+        """Allocated for the first key that may be a tenant's."""
 
     def find(self, key: str, key_hash: i64) -> int:
         """Returns the key's slot, or 0."""
@@ -128,6 +143,10 @@ class Table:
             if _has_at(self._pages[slot >> PAGE_SHIFT], i64(rows[row + _START]), prefix):
                 keys.append(self.key(slot))
         return keys
+
+    def slots_of_tenants(self, fingerprints: str) -> list[int]:
+        """Returns the slots whose keys' marks have any of these `fingerprint_of`."""
+        return [] if self._tenants is None else self._tenants.slots_with(fingerprints)
 
     def key(self, slot: int) -> str:
         return self._encoded_key(slot).decode()
@@ -206,6 +225,10 @@ class Table:
         rows[row + _KEY_SIZE] = len(text)
         start: int = rows[row + _START]
         self._splice(slot, start, start, text + self._store_entry(slot, packed))
+        if TENANT_MARK in key:
+            if self._tenants is None:
+                self._tenants = TenantColumn([0] * (len(rows) // _FIELDS))
+            self._tenants.set(slot, tenant_of(key))
         return slot
 
     def replace(self, slot: int, packed: bytes) -> None:
@@ -227,12 +250,16 @@ class Table:
         start: int = rows[row + _START]
         key_size: int = rows[row + _KEY_SIZE]
         self._splice(slot, start, start + key_size + self._release_entry(slot), b"")
+        if self._tenants is not None:
+            self._tenants.clear(slot)
 
     def copy(self, slots: list[int]) -> Table:
         """Returns a table in which `slots` have the numbers from FIRST_SLOT on, in that order."""
         copy = Table()
         copy._reserve(capacity_for(FIRST_SLOT + len(slots)))
         rows, new_rows = self._rows, copy._rows
+        if self._tenants is not None:
+            copy._tenants = self._tenants.copy(slots, len(new_rows) // _FIELDS)
         for first in range(0, len(slots), PAGE_SLOTS):
             records: list[bytes] = []
             offset = 0
@@ -344,6 +371,8 @@ class Table:
         more = vec[i16]([0] * (fields - len(self._rows)))
         self._rows = extend(extend(vec[i16](capacity=fields), self._rows), more)
         self._pages.extend([b""] * ((capacity >> PAGE_SHIFT) - len(self._pages)))
+        if self._tenants is not None:
+            self._tenants.reserve(capacity)
         if capacity > self._mask + 1:
             self._mask = (1 << (capacity - 1).bit_length()) - 1
             self._buckets = vec[i16]([0] * (self._mask + 1))

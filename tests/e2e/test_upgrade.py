@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,9 @@ import redis
 
 from cacheservice import SyncClient
 from cacheservice.client.cluster.placement import ring_of
+from cacheservice.client.tenants import Scope
 from cacheservice.driver.v1 import driver_pb2, driver_pb2_grpc
+from cacheservice.errors import ResourceExhausted
 from cacheservice.testing import NodeProcess, ProcessCluster
 from cacheservice.wire.ages import with_age
 from tests.e2e.load import Load
@@ -136,6 +139,67 @@ def test_a_flush_costs_no_journaled_entry_during_an_update_or_after_its_rollback
         for node in cluster.running:
             replace(node, baseline)
         check_flushed()
+
+
+def entries_of(tenants):
+    return {Scope(each).key(f"{namespace}:1"): b"v" for each in tenants for namespace in FILLED}
+
+
+def test_removed_tenants_stay_removed_in_a_rollback_and_leave_the_baseline_room_for_a_flush(
+    tmp_path, baseline
+):
+    with start(tmp_path, None) as cluster, SyncClient(cluster.addresses, timeout=30) as cache:
+
+        def remove(tenants):
+            with ThreadPoolExecutor(8) as pool:
+                assert set(pool.map(lambda each: cache.invalidate_tenant(each).removed, tenants)) == {2}
+
+        cache.set_many(everything := entries_of(range(700)))
+        remove(range(300))
+        first, *others = cluster.running
+        assert first.stop() == 0
+        remove(range(300, 600))
+        cluster.add(first.node_id, source=baseline)
+        cluster.wait_converged()
+        with (
+            SyncClient(others[0].address, timeout=30, routing="proxy") as through_new,
+            pytest.raises(ResourceExhausted, match=f"the version of {first.node_id}"),
+        ):
+            through_new.invalidate_tenant(600)
+        for node in others:
+            assert node.stop() == 0
+            cluster.add(node.node_id, source=baseline)
+            cluster.wait_converged()
+        for node in cluster.running:
+            with SyncClient(node.address, timeout=30, routing="proxy") as through_old:
+                if node is cluster.running[0]:
+                    assert through_old.get_many(everything) == entries_of(range(600, 700))
+                through_old.flush_all()
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_the_files_of_a_crashed_node_keep_tenants_removed(tmp_path, baseline, is_rolled_back):
+    def node_of(source):
+        flags = {
+            "folder": tmp_path / str(bool(source)),
+            "data_dir": tmp_path / "data",
+            "namespaces": NAMESPACES,
+        }
+        return settled(ProcessCluster(1, *PATIENT, source=source, **flags))
+
+    with node_of(None) as cluster, SyncClient(cluster.addresses, timeout=30) as cache:
+        cache.set_many(everything := entries_of(range(400)))
+        cluster.running[0].snapshot()
+        for tenant in range(300):
+            cache.invalidate_tenant(tenant)
+        cache.set("order:last", b"v")
+        cluster.running[0].kill()
+    with (
+        node_of(baseline if is_rolled_back else None) as cluster,
+        SyncClient(cluster.addresses, timeout=30) as cache,
+    ):
+        assert cache.get_many(everything) == entries_of(range(300, 400))
+        cache.flush_all()
 
 
 def test_a_node_of_the_baseline_refuses_a_report_of_uncached_calls_and_nothing_else(

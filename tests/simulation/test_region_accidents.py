@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from itertools import count, permutations
 
 import pytest
 
+from cacheservice.client.tenants import Scope
+from cacheservice.errors import ResourceExhausted
+from cacheservice.node.invalidation import older_nodes
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Set, Touch
 from cacheservice.node.regions.messages import RegionsConfig
 from cacheservice.node.regions.modes import RegionMode, with_mode
+from cacheservice.node.regions.older_regions import ASK_EVERY_MS
+from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.pages import KEYS, hits, write
 from tests.simulation.regions.history import History
 from tests.simulation.regions.region import Region
@@ -84,3 +90,30 @@ def test_a_key_that_is_touched_all_the_time_keeps_its_value_in_the_other_region(
         assert seen == {value}
 
     run(in_two_regions(RegionMode.COPY, story))
+
+
+def test_a_region_with_older_nodes_gets_no_more_removed_tenants_than_it_can_hold(monkeypatch):
+    async def story(eu, us):
+        async def remove(tenant):
+            host = eu.nodes[f"n{tenant % 3 + 1}"]
+            await host.spawn(
+                host.node.invalidations.invalidate(RangeKind.PREFIX, Scope(tenant).everything(), 4_000)
+            )
+
+        await asyncio.gather(eu.until_whole(30), us.until_whole(30))
+        await asyncio.sleep(6)
+        await write(us, keys := [Scope(each).key("page:1") for each in range(8)])
+        far, view = us.nodes["n1"].node, us.nodes["n1"].node.peers.view
+        far.set_view(replace(view, protocols={"n1": older_nodes.TENANT_PROTOCOL - 1}))
+        for tenant in range(3):
+            await remove(tenant)
+        with pytest.raises(ResourceExhausted, match="the version of region us"):
+            await remove(3)
+        far.set_view(view)
+        await asyncio.sleep(ASK_EVERY_MS / 1_000)
+        await asyncio.gather(*map(remove, range(3, 7)))
+        await asyncio.sleep(2)
+        assert list(far.shard.store) == keys[7:]
+
+    monkeypatch.setattr(older_nodes, "MAX_TENANTS", 3)
+    run(in_two_regions(RegionMode.INVALIDATE, story))

@@ -4,9 +4,9 @@ One that finds no other begins at once, and those that arrive meanwhile form the
 with the load. Tags wait until the batch ahead is announced. Prefixes wait until it has ended, because most of
 their cost is the walk through all keys. Neither waits beyond MAX_WAIT_SHARE.
 
-A batch has one application's tags, or its prefixes of one namespace. One that covers many entries travels
-alone, so that no other waits for its sweep (`Sweeps.covers_few`). If a batch fails, its callers go on alone.
-Each gets its own count of removed entries; an entry that several cover counts for only one.
+A batch has one application's tags, its tenants, or its prefixes of one namespace. One that covers many
+entries travels alone, so that no other waits for its sweep (`Sweeps.covers_few`). If a batch fails, its
+callers go on alone. Each gets its own count of removed entries; an entry that several cover counts once.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.timeouts import HEARTBEAT_MS
 from cacheservice.node.cluster.transport import Missed, PeerUnreachable, Transport
 from cacheservice.node.invalidation import sender as sending
+from cacheservice.node.invalidation.older_nodes import OlderNodes
 from cacheservice.node.invalidation.sender import RangeTombstoneSender, Span, by_seniority
 from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.node.namespaces import Guarantee, Namespaces
@@ -73,6 +74,7 @@ class CatchUp:
         ownership: Ownership,
         agreement: Agreement,
         sender: RangeTombstoneSender,
+        older: OlderNodes,
         hints: PendingHints,
         apply: Callable[[Sequence[RangeTombstone]], Awaitable[None]],
     ) -> None:
@@ -86,6 +88,7 @@ class CatchUp:
         self._ownership = ownership
         self._agreement = agreement
         self._sender = sender
+        self._older = older
         self._hints = hints
         self._apply = apply
         self._marks: deque[_Mark] = deque(maxlen=MAX_MARKS)
@@ -233,7 +236,16 @@ class CatchUp:
             if not (after := page.next_after):
                 return has_gap
 
-    async def missed(self, node_id: str, complete_in: int, after: int, term: int, timeout_ms: int) -> Missed:
+    async def missed(
+        self,
+        node_id: str,
+        complete_in: int,
+        after: int,
+        term: int,
+        timeout_ms: int,
+        *,
+        is_older: bool = False,
+    ) -> Missed:
         """Responds to `Transport.missed`. Raises NotReady unless this node can tell."""
         ownership, table = self._ownership, self._table
         with suppress(TimeoutError):
@@ -251,6 +263,10 @@ class CatchUp:
         has_gap = serial is not None and after < table.dropped_until
         forgotten = max(table.forgotten, self._forgotten) if has_gap or serial is None else 0
         noeviction = max(table.forgotten_noeviction, self._forgotten_noeviction)
+        if is_older or node_id in self._older:  # Gossip may not know yet.
+            count, tombstones = len(tombstones), self._older.sendable(tombstones)
+            has_gap, withheld = has_gap or len(tombstones) < count, self._older.withheld_until()
+            forgotten, noeviction = max(forgotten, withheld), max(noeviction, withheld)
         return Missed(tombstones, last if last < table.added else 0, has_gap, forgotten, noeviction)
 
     def _can_tell(self, node_id: str, joined: int) -> bool:

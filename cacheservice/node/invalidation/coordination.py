@@ -41,7 +41,7 @@ from cacheservice.errors import (
     ResourceExhausted,
     format_key,
 )
-from cacheservice.key_filters import check_protocols, has_filter, parse, prefix_of
+from cacheservice.key_filters import check_protocols, has_filter, parse, prefix_of, tenant_in
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
@@ -53,6 +53,7 @@ from cacheservice.node.invalidation.batcher import BatchResult, Invalidation, In
 from cacheservice.node.invalidation.catch_up import CatchUp, hold_all_copies
 from cacheservice.node.invalidation.emptying import Emptying, emptying
 from cacheservice.node.invalidation.flusher import Flusher
+from cacheservice.node.invalidation.older_nodes import OlderNodes
 from cacheservice.node.invalidation.sender import Broadcast, RangeTombstoneSender, Span
 from cacheservice.node.invalidation.sweeper import Sweeper
 from cacheservice.node.invalidation.sweeps import Sweeps
@@ -63,6 +64,7 @@ from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.tombstones.tombstones import (
     FLUSHED_KINDS,
+    OPT_IN_KINDS,
     RANGE_TOMBSTONE_MS,
     Applied,
     InvalidationResult,
@@ -154,8 +156,16 @@ class Invalidations:
         hints: PendingHints,
         forward_timeout_ms: int,
     ) -> None:
+        self.older = OlderNodes(shard, peers, ownership)
         self.sender = RangeTombstoneSender(
-            shard.range_tombstones, clock, transport, peers, ownership, agreement
+            shard.range_tombstones,
+            clock,
+            transport,
+            peers,
+            ownership,
+            agreement,
+            self.older,
+            hints.record_gap,
         )
         self.catch_up = CatchUp(
             node_id,
@@ -167,10 +177,10 @@ class Invalidations:
             ownership,
             agreement,
             self.sender,
+            self.older,
             hints,
             self._apply_missed,
         )
-        self._hints = hints
         self._sweeper = Sweeper(shard, shard.budgets, sweeps, ownership.is_primary)
         self.flusher = Flusher(
             shard,
@@ -263,7 +273,8 @@ class Invalidations:
         if kind is RangeKind.PREFIX:
             with before_any_effect():
                 for pattern in filter(has_filter, patterns):
-                    self._check_filter(pattern)
+                    if not tenant_in(pattern):
+                        self._check_filter(pattern)
         return self.observer.invalidate(kind, patterns, timeout_ms, over_ms, self.invalidate_here)
 
     def emptying(self, *, only_database_0: bool = False) -> Emptying:
@@ -339,7 +350,9 @@ class Invalidations:
     def _batch_group(self, kind: RangeKind, patterns: list[str]) -> Hashable:
         """Returns a value that is equal for the invalidations that may share a batch."""
         alone, namespace = object(), ""
-        if plain_kind(kind) is RangeKind.PREFIX:
+        if all(map(tenant_in, patterns)):
+            namespace = ":"  # No namespace has this name.
+        elif plain_kind(kind) is RangeKind.PREFIX:
             # Another namespace may be unavailable, or be in a larger partition of the store.
             namespace, colon, _ = Prefixes(map(prefix_of, patterns)).common.partition(":")
             if not colon:
@@ -365,11 +378,11 @@ class Invalidations:
         while self._clock.now_ms() < give_up_at:
             with before_any_effect(is_first=is_first):
                 # Otherwise retries would fill the nodes with announcements.
-                await self._until_available(announced, give_up_at)
+                await self._until_possible(announced, give_up_at)
                 announcement = await self._announce(announced, deadline, give_up_at)
                 if announcement is None:
                     continue
-                await self._until_available(announced, give_up_at)
+                await self._until_possible(announced, give_up_at)
             if plain_kind(batch.kind) is RangeKind.TAG:
                 next_may_begin.set()
             if announcement.closed_at <= deadline and self._clock.now_ms() < announcement.open_until:
@@ -577,12 +590,15 @@ class Invalidations:
             await self._agreement.changed(left_ms)
         return True
 
-    async def _until_available(self, tombstones: list[RangeTombstone], give_up_at: int) -> None:
-        """Like `_require_available`, but waits for stalled nodes."""
+    async def _until_possible(self, tombstones: list[RangeTombstone], give_up_at: int) -> None:
+        """Like `_require_available`, but waits for stalled nodes. Older nodes must also have room."""
         await self._outlast_stall(
             lambda: not all(map(self._may_invalidate, self._guarantees(tombstones))), give_up_at
         )
         self._require_available(tombstones)
+        # To refuse those of another region would hold up all its later ones.
+        own = [each for each in tombstones if each.kind not in OPT_IN_KINDS]
+        self.older.check_room(own, self.observer.older_destinations())
 
     def _guarantees(self, tombstones: list[RangeTombstone]) -> set[Guarantee]:
         are_prefixes = tombstones and plain_kind(tombstones[0].kind) is RangeKind.PREFIX
@@ -753,7 +769,7 @@ class Invalidations:
         """Sends and fetches the range tombstones that members lack; never returns."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.catch_up.run(self._forward_timeout_ms, on_fetched))
-            await self.sender.run(self._forward_timeout_ms, self._hints.record_gap)
+            await self.sender.run(self._forward_timeout_ms)
 
     def on_heartbeat(self) -> None:
         self.sender.on_heartbeat()

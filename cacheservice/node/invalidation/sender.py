@@ -23,6 +23,7 @@ from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.cluster.transport import BroadcastHeader, PeerUnreachable, Transport
+from cacheservice.node.invalidation.older_nodes import OlderNodes
 from cacheservice.node.tombstones.tombstones import Applied, RangeTombstone, RangeTombstones
 
 TOMBSTONES_PER_REQUEST = 1_000
@@ -93,7 +94,12 @@ class RangeTombstoneSender:
         peers: Peers,
         ownership: Ownership,
         agreement: Agreement,
+        older: OlderNodes,
+        on_gap: Callable[[], None],
     ) -> None:
+        """Calls `on_gap` if a member will never get a range tombstone, so all entries must be compared."""
+        self._older = older
+        self._on_gap = on_gap
         self._table = table
         self._clock = clock
         self._transport = transport
@@ -232,8 +238,7 @@ class RangeTombstoneSender:
 
     # The background.
 
-    async def run(self, timeout_ms: int, on_gap: Callable[[], None]) -> None:
-        """Calls `on_gap` if a member will never get a range tombstone, so all entries must be compared."""
+    async def run(self, timeout_ms: int) -> None:
         while True:
             self._has_work.clear()
             self.give_up_on_outsiders(OUTSIDER_SETTLES_MS)
@@ -241,7 +246,7 @@ class RangeTombstoneSender:
             if self._for_relay is not None and self._ownership.joined:
                 await self._pass_on(self._for_relay, timeout_ms)
             if self._backlog:
-                await self._send_backlog(timeout_ms, on_gap)
+                await self._send_backlog(timeout_ms)
             if had_backlog and not self.has_backlog:
                 self._agreement.reconsider()
             if self._untold:
@@ -271,7 +276,7 @@ class RangeTombstoneSender:
         if is_done and span == self._for_relay:
             self._for_relay = self._passed_on = None
 
-    async def _send_backlog(self, timeout_ms: int, on_gap: Callable[[], None]) -> None:
+    async def _send_backlog(self, timeout_ms: int) -> None:
         # What is not due stays apart, so that a stream of failures does not keep nodes from catching up.
         due = [each for each in self._backlog if each.is_due]
         others = [each for each in self._backlog if not each.is_due]
@@ -286,7 +291,7 @@ class RangeTombstoneSender:
                 # A failing disk must not keep its node from leaving.
                 node_ids = [each for each in applied if not (applied[each].disk_error and stays(each))]
             if node_ids and 0 < broadcast.span.after < self._table.dropped_until:
-                on_gap()
+                self._on_gap()
             broadcast.confirmed |= {each: processes[each] for each in node_ids}
         self._backlog = [each for each in self._backlog if not self._is_settled(each)]
 
@@ -324,6 +329,10 @@ class RangeTombstoneSender:
     async def _request(
         self, node_id: str, tombstones: list[RangeTombstone], timeout_ms: int, header: BroadcastHeader
     ) -> Applied | None:
+        if node_id in self._older and all(each.number != header.number for each in self._awaited):
+            count, tombstones = len(tombstones), self._older.sendable(tombstones)
+            if len(tombstones) < count:
+                self._on_gap()
         try:
             return await self._transport.invalidate(node_id, tombstones, header=header, timeout_ms=timeout_ms)
         except PeerUnreachable as failure:

@@ -59,7 +59,7 @@ class Sweeper:
 
     def begin(self, tombstones: list[RangeTombstone]) -> Sweep:
         """Puts range tombstones of one kind and version in force for every access to the store."""
-        sweep = Sweep(tombstones, SweptKeys(self._shard, tombstones[0].kind, self._is_primary).report)
+        sweep = Sweep(tombstones, SweptKeys(self._shard, tombstones, self._is_primary).report)
         self._shard.unswept.begin(sweep)
         if self._sweeps.may_cover_any(tombstones[0].kind, [each.pattern for each in tombstones]):
             task = self._tasks[sweep] = asyncio.create_task(self._run(sweep))

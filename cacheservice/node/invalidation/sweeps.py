@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from enum import Enum, auto
 from heapq import heappush, heapreplace
 from typing import NamedTuple
 
 from cacheservice.clock import Clock
-from cacheservice.key_filters import prefix_of
+from cacheservice.key_filters import prefix_of, tenant_in
 from cacheservice.node.collections.encoding import count_in
 from cacheservice.node.collections.stored import start_of
 from cacheservice.node.shard.compression import Compression, size_of
@@ -29,6 +30,8 @@ FEW_TAGGED = 200
 """Number of entries up to which removing a tag's takes about as long as the calls between nodes."""
 FEW_IN_SAMPLE = 4
 """Likewise for a prefix and the walk through all keys, in matches among `Store.sample_keys`: 3 to 5 %."""
+FEW_OF_TENANTS = 4_000
+"""Likewise for the estimated number of some tenants' entries."""
 LONE_SWEEPS = 32
 """Number of sweeps by tag that run side by side. They would save nothing by sharing a walk."""
 _SIZES_PER_STEP = 128
@@ -44,10 +47,28 @@ class NamespaceSize(NamedTuple):
     """Bytes saved by compression."""
 
 
+class _Search(Enum):
+    """How the store finds the entries."""
+
+    TAGS = auto()
+    TENANTS = auto()
+    PREFIXES = auto()
+
+
+def _search_for(kind: RangeKind, patterns: list[str]) -> tuple[_Search, list[str]]:
+    """Returns the search for these patterns, with its tags, marks or prefixes."""
+    if plain_kind(kind) is RangeKind.TAG:
+        return _Search.TAGS, patterns
+    marks = [tenant_in(each) for each in patterns]
+    return (
+        (_Search.TENANTS, marks) if all(marks) else (_Search.PREFIXES, [prefix_of(each) for each in patterns])
+    )
+
+
 class _Lane(NamedTuple):
     """Sweeps that may share a walk. Short ones keep to themselves, so that none waits for a long one."""
 
-    are_tags: bool
+    search: _Search
     is_short: bool
     partition: str | None
 
@@ -67,7 +88,7 @@ class Sweeps:
         self._walks: dict[_Lane, asyncio.Task[None]] = {}
         """The latest shared walk that has not ended."""
         self._waiting: dict[_Lane, dict[str, None]] = {}
-        """The tags or prefixes of that walk, until it begins."""
+        """The tags, marks or prefixes of that walk, until it begins."""
         self._lone_sweeps = 0
 
     def may_cover_any(self, kind: RangeKind, patterns: list[str]) -> bool:
@@ -75,12 +96,16 @@ class Sweeps:
         return plain_kind(kind) is not RangeKind.TAG or self._count_tagged(patterns) > 0
 
     def covers_few(self, kind: RangeKind, patterns: list[str]) -> bool:
-        """Estimates at once whether these tags, or prefixes of one namespace, would add little to a sweep."""
-        if plain_kind(kind) is RangeKind.TAG:
-            return self._count_tagged(patterns) <= FEW_TAGGED
-        prefixes = [prefix_of(each) for each in patterns]
-        sample = self._store.parts[self._store.part_of(prefixes[0])].sample_keys()
-        return len(Prefixes(prefixes).select(sample)) <= FEW_IN_SAMPLE
+        """Estimates at once whether tags, tenants or prefixes of one namespace add little to a sweep."""
+        return self._finds_few(*_search_for(kind, patterns))
+
+    def _finds_few(self, search: _Search, names: list[str]) -> bool:
+        if search is _Search.TAGS:
+            return self._count_tagged(names) <= FEW_TAGGED
+        if search is _Search.TENANTS:
+            return sum(part.estimate_tenants(names) for part in self._store.parts.values()) <= FEW_OF_TENANTS
+        sample = self._store.parts[self._store.part_of(names[0])].sample_keys()
+        return len(Prefixes(names).select(sample)) <= FEW_IN_SAMPLE
 
     def _count_tagged(self, tags: list[str]) -> int:
         return sum(sum(map(part.tag_filter.count, tags)) for part in self._store.parts.values())
@@ -88,30 +113,29 @@ class Sweeps:
     async def remove(self, tombstones: list[RangeTombstone]) -> None:
         """Removes the entries that `Unswept` hides for `tombstones`, which must all have one kind.
 
-        By tag, it costs as much as the same number of deletions; by prefix, it also looks at every key.
+        By tag or tenant, it costs about as much as the same number of deletions. By prefix, it also looks at
+        every key.
         """
-        kind, patterns = plain_kind(tombstones[0].kind), [each.pattern for each in tombstones]
-        if kind is RangeKind.PREFIX:
-            patterns = [prefix_of(each) for each in patterns]
-        elif self._lone_sweeps < LONE_SWEEPS:
+        search, names = _search_for(tombstones[0].kind, [each.pattern for each in tombstones])
+        if search is _Search.TAGS and self._lone_sweeps < LONE_SWEEPS:
             self._lone_sweeps += 1
             try:
-                await self._run(self._store.sweep_tags(patterns))
+                await self._run(self._store.sweep_tags(names))
             finally:
                 self._lone_sweeps -= 1
             return
         await self._scheduler.pause("invalidation")
-        lane = self._lane_of(kind, patterns)
+        lane = self._lane_of(search, names)
         if lane not in self._waiting:
             self._waiting[lane] = {}
             self._walks[lane] = asyncio.create_task(self._walk(lane, self._walks.get(lane)))
-        self._waiting[lane].update(dict.fromkeys(patterns))
+        self._waiting[lane].update(dict.fromkeys(names))
         await asyncio.shield(self._walks[lane])
 
-    def _lane_of(self, kind: RangeKind, patterns: list[str]) -> _Lane:
-        common = "" if kind is RangeKind.TAG else Prefixes(patterns).common
+    def _lane_of(self, search: _Search, names: list[str]) -> _Lane:
+        common = Prefixes(names).common if search is _Search.PREFIXES else ""
         partition = self._store.part_of(common) if ":" in common else None
-        return _Lane(kind is RangeKind.TAG, self.covers_few(kind, patterns), partition)
+        return _Lane(search, self._finds_few(search, names), partition)
 
     async def _walk(self, lane: _Lane, previous: asyncio.Task[None] | None) -> None:
         """After the previous walk, goes through the store for all sweeps that have arrived meanwhile.
@@ -121,13 +145,15 @@ class Sweeps:
         if previous is not None:
             await asyncio.wait([previous])
         await self._scheduler.pause("invalidation")
-        patterns = list(self._waiting.pop(lane))
+        names = list(self._waiting.pop(lane))
         try:
-            if lane.are_tags:
-                for tags in chunks(patterns, TAG_LOOKUPS_PER_STEP):
+            if lane.search is _Search.TAGS:
+                for tags in chunks(names, TAG_LOOKUPS_PER_STEP):
                     await self._run(self._store.sweep_tags(tags))
+            elif lane.search is _Search.TENANTS:
+                await self._run(self._store.sweep_tenants(names))
             else:
-                await self._run(self._store.sweep_prefixes(patterns))
+                await self._run(self._store.sweep_prefixes(names))
         finally:
             if lane not in self._waiting:
                 del self._walks[lane]

@@ -13,6 +13,7 @@ from cacheservice.key_filters import has_filter, prefix_of
 from cacheservice.keys import is_in_database_0
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.tombstones.filtered import covers_key
+from cacheservice.node.tombstones.tenant_index import name_for, name_of
 from cacheservice.node.tombstones.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone, plain_kind
 
 _SLOT_BITS: Final = 18
@@ -71,6 +72,8 @@ class InvalidationTimes:
         self._prefixes = ChangeTimes(slots)
         self._prefix_lengths: dict[int, int] = {}
         """By length, when a prefix was last invalidated."""
+        self._tenant_lengths: dict[int, int] = {}
+        """The same for the patterns of tenants, whose names are among the prefixes."""
         self._filters: dict[str, int] = {}
         """When each prefix with a filter was last invalidated, the latest last."""
         self._database_0_flushed_at = LONG_AGO
@@ -81,6 +84,9 @@ class InvalidationTimes:
             self._database_0_flushed_at = now
         elif plain_kind(tombstone.kind) is RangeKind.TAG:
             self._tags.record(pattern, now)
+        elif name := name_of(pattern):
+            self._prefixes.record(name, now)
+            self._tenant_lengths[len(prefix_of(pattern))] = now
         elif has_filter(pattern):
             self._filters.pop(pattern, None)
             self._filters[pattern] = now
@@ -103,6 +109,9 @@ class InvalidationTimes:
             for length, time in self._prefix_lengths.items()
             if time > horizon
         ]
+        for length, time in self._tenant_lengths.items():
+            if time > horizon and len(name := name_for(key, length)) > length:
+                times.append(self._prefixes.latest(name))
         for pattern, time in reversed(self._filters.items()):
             if time <= horizon:
                 break

@@ -106,6 +106,8 @@ class Response:
     entries: Sequence[Change] = ()
     cursor: WarmingCursor | None = None
     """Where the next PULL continues; None at the end."""
+    indexes_tenants: bool = False
+    """To another region: whether this one is without `OlderNodes`."""
 
 
 class MemberTransport(Transport, Protocol):

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, assert_never
 
 from cacheservice.errors import InvalidArgument, NotReady
+from cacheservice.key_filters import tenant_in
 from cacheservice.node.changes import Change
 from cacheservice.node.cluster.configuration import FINAL, Configuration
 from cacheservice.node.cluster.peers import RequestBudget
@@ -33,6 +34,7 @@ from cacheservice.node.regions.messages import (
     Response,
 )
 from cacheservice.node.regions.modes import modes_in
+from cacheservice.node.regions.older_regions import OlderRegions
 from cacheservice.node.regions.outbox.outbox import PENDING, UNNEEDED, Outbox, Peer
 from cacheservice.node.regions.outbox.recorder import Recorder
 from cacheservice.node.regions.outbox_replication import OutboxReplication
@@ -76,6 +78,8 @@ class Regions(ClusterObserver):
         self.outbox = outbox = Outbox(config, clock)
         self._members = members = Members(node.node_id, ownership, transport, self.handle_member)
         links = {peer.name: Link(peer, region_transport, clock) for peer in outbox.peers}
+        self._older_nodes = invalidations.older
+        self._older_regions = OlderRegions(outbox.region, links.values(), clock)
         self.outbox_replication = OutboxReplication(
             shard,
             namespaces,
@@ -181,8 +185,18 @@ class Regions(ClusterObserver):
         """Executes an invalidation, and queues it for other regions unless it covers only local keys."""
         prefixes = patterns if kind is RangeKind.PREFIX else [""]
         if any(modes_in(self._namespaces, prefix) for prefix in prefixes):
-            return self._invalidations.invalidate(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)
+            return self._invalidate_everywhere(kind, patterns, self._clock.now_ms() + timeout_ms, over_ms)
         return invalidate_here(kind, patterns, timeout_ms, over_ms)
+
+    async def _invalidate_everywhere(
+        self, kind: RangeKind, patterns: list[str], deadline: int, over_ms: int
+    ) -> InvalidationResult:
+        if any(map(tenant_in, patterns)):
+            await self._older_regions.refresh((deadline - self._clock.now_ms()) // 4)
+        return await self._invalidations.invalidate(kind, patterns, deadline, over_ms)
+
+    def older_destinations(self) -> list[str]:
+        return [f"region {name}" for name in sorted(self._older_regions.names)]
 
     @property
     def has_backlog(self) -> bool:
@@ -235,7 +249,7 @@ class Regions(ClusterObserver):
         if request.action is Action.DELIVER:
             await self._authority.outwait_deposed()
             peer.status.received += len(request.records) - len(response.refused)
-        return response
+        return replace(response, indexes_tenants=not self._older_nodes.members())
 
     async def handle_member(self, sender: str, request: Request, term: int, timeout_ms: int) -> Response:
         """Executes a request of a node of this cluster. Raises NotReady in any other term."""

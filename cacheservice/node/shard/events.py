@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple, assert_never
 
 from cacheservice.clock import Clock
+from cacheservice.key_filters import prefix_of
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budget, text_bytes
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
@@ -249,7 +250,8 @@ class Events:
     def invalidated(self, tombstone: RangeTombstone) -> None:
         """Reports an invalidation. Must be called once nothing that it covers can be read."""
         kind, pattern, version = tombstone
-        notification = self._notification(ChangeEvent(kind, pattern, version))
+        name = pattern if kind is RangeKind.TAG else prefix_of(pattern)
+        notification = self._notification(ChangeEvent(kind, name, version))
         for prefixes, backlogs in self._watchers.items():
             is_covered = may_cover(tombstone, prefixes)
             for backlog in backlogs:
@@ -305,7 +307,8 @@ def _include(items: list[Any], item: object, is_wanted: bool) -> None:
 
 def may_cover(tombstone: RangeTombstone, prefixes: tuple[str, ...]) -> bool:
     """Whether an invalidation by TAG or PREFIX may cover a key with one of the prefixes."""
-    return any(tombstone.kind is RangeKind.TAG or _overlap(each, tombstone.pattern) for each in prefixes)
+    prefix = prefix_of(tombstone.pattern)
+    return any(tombstone.kind is RangeKind.TAG or _overlap(each, prefix) for each in prefixes)
 
 
 def _overlap(one: str, other: str) -> bool:

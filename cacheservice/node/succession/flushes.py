@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 
 from cacheservice.clock import LOGICAL_BITS
-from cacheservice.key_filters import prefix_of
+from cacheservice.key_filters import prefix_of, tenant_in
 from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.messages import Status
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budget
@@ -76,6 +76,8 @@ def _pool(flush: Flush) -> str:
     # Operators have room of their own. Without an access file, at least flushes of all keys do.
     if flush.account != UNRESTRICTED:
         return "applications"
+    if tenant_in(flush.pattern):
+        return "tenants"
     return "patterns" if prefix_of(flush.pattern) else "all keys"
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Generic, TypeVar
 
-from cacheservice.key_filters import KeyFilter, filter_of, has_filter, prefix_of
+from cacheservice.key_filters import KeyFilter, filter_of, has_filter, prefix_of, tenant_in
 from cacheservice.keys import is_in_database_0, namespace_of
 from cacheservice.node.namespaces import Namespaces
+from cacheservice.node.tombstones.tenant_index import TenantIndex
 
 T = TypeVar("T")
 
@@ -42,19 +43,32 @@ class FilterIndex(Generic[T]):
         self._namespaces = namespaces
         self._by_length: dict[int, dict[str, dict[str, list[T]]]] = {}
         """By the length of the prefix, by the prefix, and by the pattern."""
+        self.tenants: TenantIndex[T] = TenantIndex()
+        """The patterns of tenants, which `_by_length` lacks."""
 
     def add(self, pattern: str, item: T) -> None:
-        if has_filter(pattern):
+        if not has_filter(pattern):
+            return
+        self.is_empty = False
+        if tenant_in(pattern):
+            self.tenants.add(pattern, item)
+        else:
             prefix = prefix_of(pattern)
             patterns = self._by_length.setdefault(len(prefix), {}).setdefault(prefix, {})
             items = patterns.setdefault(pattern, [])
             if item not in items:
                 items.append(item)
-            self.is_empty = False
 
     def remove(self, pattern: str, item: T) -> None:
         if self.is_empty or not has_filter(pattern):
             return
+        if tenant_in(pattern):
+            self.tenants.remove(pattern, item)
+        else:
+            self._remove(pattern, item)
+        self.is_empty = not (self._by_length or len(self.tenants))
+
+    def _remove(self, pattern: str, item: T) -> None:
         prefix = prefix_of(pattern)
         prefixes = self._by_length[len(prefix)]
         patterns = prefixes[prefix]
@@ -65,17 +79,16 @@ class FilterIndex(Generic[T]):
             del prefixes[prefix]
         if not prefixes:
             del self._by_length[len(prefix)]
-        self.is_empty = not self._by_length
 
     def count_others(self, pattern: str) -> int:
-        """Returns the number of other patterns with the same prefix."""
+        """Returns the number of other patterns with the same prefix, except those of tenants."""
         prefix = prefix_of(pattern)
         patterns = self._by_length.get(len(prefix), {}).get(prefix, {})
         return len(patterns) - (pattern in patterns)
 
     def covering(self, key: str) -> list[T]:
         """Returns the items whose patterns cover the key."""
-        found: list[T] = []
+        found = self.tenants.covering(key)
         for length, prefixes in self._by_length.items():
             patterns = prefixes.get(key[:length])
             if patterns is not None:

@@ -74,6 +74,10 @@ class Announcements:
             [row for row in rows if row[0].kind is not tombstone.kind or row[0].version > tombstone.version],
         )
 
+    def of_tenants(self) -> list[str]:
+        """Returns the announced patterns of tenants."""
+        return self._filtered.tenants.items()
+
     def prune(self) -> None:
         """Forgets the expired announcements."""
         now = self._clock.now_ms()

@@ -23,8 +23,9 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from cacheservice.clock import LOGICAL_BITS, Clock
-from cacheservice.key_filters import filter_of, has_filter, prefix_of
+from cacheservice.key_filters import filter_of, has_filter, prefix_of, tenant_in
 from cacheservice.keys import is_in_database_0
+from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.node.memory.budgets import UNRESTRICTED, Budgets, text_bytes
 from cacheservice.node.namespaces import Guarantee, NamespacePolicy, Namespaces
 from cacheservice.node.tombstones.filtered import FilterIndex, covers_key, spares_namespace
@@ -307,7 +308,7 @@ def covered_policies(tombstone: RangeTombstone, namespaces: Namespaces) -> list[
     pattern = "" if tombstone.kind in _TAG_KINDS else tombstone.pattern
     prefix = prefix_of(pattern)
     keys = [prefix, *[f"{name}:" for name in namespaces.by_name if name.startswith(prefix)]]
-    if has_filter(pattern):
+    if has_filter(pattern) and not tenant_in(pattern):
         keys = [key for key in keys if not spares_namespace(filter_of(pattern), key, namespaces)]
     return [namespaces.of(key) for key in keys if not spares(tombstone.kind, key, namespaces)]
 
@@ -333,8 +334,10 @@ def _travels(kind: RangeKind) -> bool:
 
 
 def group_of(kind: RangeKind, pattern: str) -> tuple[int, RangeKind]:
-    """Returns the length of a prefix, or -1 for a tag, with the kind."""
-    return -1 if kind in _TAG_KINDS else len(pattern), kind
+    """Returns the length of a prefix, or -1 for a tag, with the kind. A filter is longer than any key."""
+    if kind in _TAG_KINDS:
+        return -1, kind
+    return MAX_KEY_BYTES + 1 if has_filter(pattern) else len(pattern), kind
 
 
 def _key_class(policy: NamespacePolicy) -> str:
@@ -398,6 +401,10 @@ class RangeTombstones:
     def serial(self, tombstone: RangeTombstone) -> int:
         """Returns the serial number of the range tombstone, or of one that has replaced it; or else 0."""
         return self._table.serial(chr(tombstone.kind) + tombstone.pattern)
+
+    def versions_of_tenants(self) -> list[int]:
+        """Returns the versions of the range tombstones whose patterns are those of tenants."""
+        return [self._table.version(name) for name in self.filtered.tenants.items()]
 
     @property
     def keeps_all(self) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from cacheservice.key_filters import prefix_of
+from cacheservice.key_filters import prefix_of, tenant_in
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.tombstones.filtered import FilterIndex
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone, group_of, plain_kind, spares
@@ -169,9 +169,11 @@ class Unswept:
 
 
 def _plain(sweep: Sweep) -> list[RangeTombstone]:
-    """Returns the tags or whole prefixes: those who hear of them hold only copies."""
+    """Returns the tags, the patterns of tenants, and other whole prefixes: listeners hold only copies."""
     kind = plain_kind(sweep.tombstones[0].kind)
     return [
-        RangeTombstone(kind, each.pattern if kind is RangeKind.TAG else prefix_of(each.pattern), each.version)
-        for each in sweep.tombstones
+        RangeTombstone(
+            kind, pattern if kind is RangeKind.TAG or tenant_in(pattern) else prefix_of(pattern), version
+        )
+        for _, pattern, version in sweep.tombstones
     ]

@@ -3028,6 +3028,9 @@ class RegionResponse(_message.Message):
     CLOCKS_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
     CURSOR_FIELD_NUMBER: _builtins.int
+    INDEXES_TENANTS_FIELD_NUMBER: _builtins.int
+    indexes_tenants: _builtins.bool
+    """To another region: all members can hold the range tombstones of any number of tenants."""
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The positions, from 0, of the records that must be sent again, or whose entries differ."""
@@ -3051,10 +3054,11 @@ class RegionResponse(_message.Message):
         clocks: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         entries: Global___Copies | None = ...,
         cursor: Global___RegionCursor | None = ...,
+        indexes_tenants: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "entries", b"entries"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clocks", b"clocks", "cursor", b"cursor", "entries", b"entries", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clocks", b"clocks", "cursor", b"cursor", "entries", b"entries", "indexes_tenants", b"indexes_tenants", "refused", b"refused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -64,7 +64,10 @@ def request_from_proto(message: peer_pb2.RegionRequest, now: int, bounds: decode
 
 def response_to_proto(response: Response, now: int) -> peer_pb2.RegionResponse:
     message = peer_pb2.RegionResponse(
-        refused=response.refused, clocks=response.clocks, cursor=_cursor_to_proto(response.cursor)
+        refused=response.refused,
+        clocks=response.clocks,
+        cursor=_cursor_to_proto(response.cursor),
+        indexes_tenants=response.indexes_tenants,
     )
     replication.fill(message.entries, response.entries, now)
     return message
@@ -76,7 +79,7 @@ def response_from_proto(message: peer_pb2.RegionResponse, now: int, bounds: deco
         raise InvalidArgument.of("clocks", f"at most {decode.MAX_AGE_MS}", str(latest))
     entries = _entries(message.entries, now, bounds)
     cursor = _cursor(message.cursor) if message.HasField("cursor") else None
-    return Response(listed(message.refused), dict(message.clocks), entries, cursor)
+    return Response(listed(message.refused), dict(message.clocks), entries, cursor, message.indexes_tenants)
 
 
 def _entries(message: peer_pb2.Copies, now: int, bounds: decode.Bounds) -> list[Change]:

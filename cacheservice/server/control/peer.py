@@ -9,6 +9,7 @@ from typing import Any
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.transport import OfferKind
 from cacheservice.node.deferred import MaybeDeferred
+from cacheservice.node.invalidation.older_nodes import is_older
 from cacheservice.node.node import Node
 from cacheservice.node.shard.stats.traffic import CALLER
 from cacheservice.node.tasks import resolve
@@ -195,7 +196,12 @@ class PeerServicer:
     async def _missed(self, request: peer_pb2.PeerServiceExchangeRequest) -> _Response:
         asked, timeout_ms = request.missed, request.timeout_ms or self._default_timeout_ms
         page = await self._node.invalidations.catch_up.missed(
-            request.header.from_node, asked.complete_in, asked.after, request.term, timeout_ms
+            request.header.from_node,
+            asked.complete_in,
+            asked.after,
+            request.term,
+            timeout_ms,
+            is_older=is_older(request.header.protocol),
         )
         fields = page._asdict()
         tombstones = map(peer_codec.range_tombstone_to_proto, fields.pop("tombstones"))

@@ -13,12 +13,13 @@ from typing import Final
 from mypy_extensions import mypyc_attr
 
 from cacheservice.clock import Clock
-from cacheservice.key_filters import has_filter, prefix_of
+from cacheservice.key_filters import has_filter, prefix_of, tenant_in
 from cacheservice.keys import DATABASE_0_TAG, is_in_database_0
 from cacheservice.node.changes import Change
 from cacheservice.node.memory.budgets import text_bytes
 from cacheservice.node.outbox_records import GAP, PREFIX, REMOVAL, TAG, VALUE, WARMING, OutboxRecord
 from cacheservice.node.regions.messages import TIMEOUT_MS, PeerStatus, RegionsConfig
+from cacheservice.node.tombstones.tenant_index import TenantIndex
 
 SLOT_BYTES: Final = 350
 """Approximate size of a record with its slot, without its name."""
@@ -130,6 +131,8 @@ class Outbox:
         """When each invalidation in progress expires, by kind, name and `hold_id`."""
         self._filters: dict[str, str] = {}
         """The prefix of each pattern with a filter that has a slot or a hold."""
+        self._tenants: TenantIndex[str] = TenantIndex()
+        """The patterns of tenants, which `_filters` lacks."""
 
     def find(self, kind: int, name: str, origin: str) -> Slot | None:
         table = self.values if kind == VALUE else self._tables[kind].get(origin)
@@ -288,11 +291,14 @@ class Outbox:
                 for version, until in list(held.items()):
                     if until <= now:
                         self.end_hold(kind, name, version)
-        for name in list(self._filters):
+        for name in [*self._filters, *self._tenants.items()]:
             if name not in self._holds[PREFIX] and all(
                 name not in each for each in self._tables[PREFIX].values()
             ):
-                del self._filters[name]
+                if name in self._filters:
+                    del self._filters[name]
+                else:
+                    self._tenants.remove(name, name)
 
     def _table(self, record: OutboxRecord) -> dict[str, Slot]:
         return (
@@ -349,14 +355,17 @@ class Outbox:
                     self._retire(slot, now)
 
     def _prefixes_of(self, key: str, patterns: Collection[str]) -> list[str]:
-        """Returns those that may cover the key. One with a filter counts for its whole prefix."""
+        """Returns those that may cover the key. Only a tenant's filter covers less than its prefix."""
         found = [
             each for each, prefix in self._filters.items() if each in patterns and key.startswith(prefix)
         ]
+        found += [each for each in self._tenants.covering(key) if each in patterns]
         if len(patterns) <= len(key):
             return found + [prefix for prefix in patterns if key.startswith(prefix)]
         return found + [key[:end] for end in range(len(key) + 1) if key[:end] in patterns]
 
     def _note_filter(self, record: OutboxRecord) -> None:
-        if record.kind == PREFIX and has_filter(record.name):
+        if record.kind == PREFIX and tenant_in(record.name):
+            self._tenants.add(record.name, record.name)
+        elif record.kind == PREFIX and has_filter(record.name):
             self._filters[record.name] = prefix_of(record.name)

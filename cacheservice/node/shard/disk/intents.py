@@ -15,6 +15,7 @@ from mypy_extensions import i64
 from xxhash import xxh3_64_digest
 
 from cacheservice.node.namespaces import JournalMode, Namespaces
+from cacheservice.node.tombstones.stored_form import from_stored, to_stored
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 
 _EMPTY: Final = 0
@@ -62,6 +63,7 @@ class ChangeSet:
     def add_range_tombstone(self, tombstone: RangeTombstone) -> None:
         """Appends a range tombstone. If there is no room for it, every key counts as changed."""
         self._use()
+        tombstone = to_stored(tombstone)
         pattern = tombstone.pattern.encode()
         record = _RANGE_TOMBSTONE.pack(tombstone.kind, tombstone.version, len(pattern)) + pattern
         start = self._header[1]
@@ -92,7 +94,7 @@ class ChangeSet:
                 if end > self._header[1]:
                     raise ValueError("the pattern ends after the last range tombstone")
                 pattern = bytes(self._range_tombstones[end - size : end]).decode()
-                found.append(RangeTombstone(RangeKind(kind), pattern, version))
+                found.append(from_stored(RangeTombstone(RangeKind(kind), pattern, version)))
             except ValueError:
                 self.add_all()
                 break
