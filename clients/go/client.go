@@ -115,6 +115,8 @@ func New(config Config) (*Client, error) {
 	nodes.loads = newLoads(nodes, config)
 	c := &Client{cluster: nodes, compressAbove: config.CompressAbove, tenants: config.Tenants}
 	c.tenants.Shared = slices.Clone(c.tenants.Shared)
+	questionPatterns(nodes.log, "Tenants.Shared", config.Tenants.Shared)
+	questionPatterns(nodes.log, "NearCache.Prefixes", config.NearCache.Prefixes)
 	c.Cache = WithCodec(c, plainBytes{})
 	c.close = sync.OnceFunc(func() {
 		nodes.loads.close()
