@@ -20,7 +20,8 @@ from cacheservice.v1.cache_pb2 import Attempt
 from clients.conformance.adapter import MAX_LINE_BYTES
 
 _request_id: ContextVar[int] = ContextVar("request_id")
-_tenant: ContextVar[str] = ContextVar("tenant")
+_tenant: ContextVar[list[str]] = ContextVar("tenant")
+"""A list of one name, so that a change shows in all copies of the context."""
 
 
 class LoaderError(Exception):
@@ -78,7 +79,7 @@ class Operations:
         tenants = options.pop("tenants", None)
         self.cache = Client(codec=JsonCodec(), tls=tls, **options)
         if tenants is not None:
-            self.cache = self.cache.with_tenants(Tenants(_tenant, tenants["shared"]))
+            self.cache = self.cache.with_tenants(Tenants(lambda: _tenant.get()[0], tenants["shared"]))
 
     async def near_cache(self) -> dict[str, int]:
         return self.cache.near_cache_stats._asdict()
@@ -163,7 +164,10 @@ class Operations:
         nested: str = "",
         read: str = "",
         unencodable: bool = False,
+        becomes: str = "",
     ) -> Any:
+        if becomes:
+            _tenant.get()[0] = becomes
         if error:
             failure = _real_error(error_kind, error)
             vars(failure)["loader_text"] = error
@@ -187,7 +191,7 @@ class Operations:
 async def _respond(operations: Operations, request: dict[str, Any]) -> None:
     call, name = request.pop("id"), request.pop("op")
     _request_id.set(call)
-    _tenant.set(request.pop("tenant", ""))
+    _tenant.set([request.pop("tenant", "")])
     for duration in [field for field in request if field.endswith("_ms")]:
         request[duration.removesuffix("_ms")] = request.pop(duration) / 1_000
     if "if_version" in request:

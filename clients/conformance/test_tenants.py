@@ -197,6 +197,32 @@ async def test_a_tenant_follows_its_load(client: Adapter, raw: Client, a: str, k
         await until_stored(raw, Scope(tenant).key(name), "HIT", f'"{tenant}"'.encode())
 
 
+@pytest.mark.parametrize("background", [False, True])
+@pytest.mark.parametrize("value", ["own", None])
+async def test_a_result_belongs_to_the_tenant_for_which_its_call_began(
+    client: Adapter, raw: Client, a: str, key: str, background: bool, value: str | None
+) -> None:
+    b, options = f"{a}b", {"background": True} if background and client.language != "java" else {}
+    call = client("get_or_load", tenant=a, key=key, tags=[key], absent_ttl_ms=HOUR_MS, **options)
+    await client.next_load()
+    await client("loaded", call=call.id, value=value, becomes=b)
+    assert await call == value
+    await until_stored(raw, Scope(a).key(key), "HIT" if value else "ABSENT")
+    assert await client("lookup", tenant=b, key=key) == "miss"
+    assert await client("invalidate_tag", tenant=b, tag=key) == 0
+    assert await client("invalidate_tag", tenant=a, tag=key) == 1
+
+
+async def test_a_call_without_a_tenant_stores_nothing_for_one_that_appears(
+    client: Adapter, raw: Client, a: str, key: str
+) -> None:
+    call = client("get_or_load", key=key)
+    await client.next_load()
+    await client("loaded", call=call.id, value=1, becomes=a)
+    assert await call == 1
+    assert await raw.get_many([key, Scope(a).key(key)]) == {}
+
+
 async def test_a_near_cache_keeps_tenants_apart(
     adapter: Adapter, cluster: LocalCluster, a: str, key: str
 ) -> None:

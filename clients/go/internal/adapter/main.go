@@ -36,7 +36,8 @@ type request struct {
 	Value                                  json.RawMessage
 	Values                                 map[string]json.RawMessage
 	Error                                  *string
-	To, Nested, Read, Tenant, Name         string
+	To, Nested, Read, Name                 string
+	Tenant, Becomes                        string
 	Wait, Background, Message, Unencodable bool
 	Deaf, Hold                             bool
 
@@ -66,8 +67,10 @@ type request struct {
 type tenantKey struct{}
 
 func tenantOf(ctx context.Context) string {
-	tenant, _ := ctx.Value(tenantKey{}).(string)
-	return tenant
+	if tenant, ok := ctx.Value(tenantKey{}).(*atomic.Pointer[string]); ok {
+		return *tenant.Load()
+	}
+	return ""
 }
 
 // loaderError wraps a real error of the kind that the runner has asked for.
@@ -147,7 +150,9 @@ func main() {
 		} else if err != nil {
 			log.Fatal(err)
 		}
-		ctx, cancel := context.WithCancel(context.WithValue(context.Background(), tenantKey{}, r.Tenant))
+		var tenant atomic.Pointer[string]
+		tenant.Store(&r.Tenant)
+		ctx, cancel := context.WithCancel(context.WithValue(context.Background(), tenantKey{}, &tenant))
 		a.cancels.Store(r.ID, cancel)
 		go func() {
 			defer a.cancels.Delete(r.ID)
@@ -330,7 +335,11 @@ func (a *adapter) load(ctx context.Context, cache cacheservice.Cache[json.RawMes
 	a.loaders.Store(id, loaded)
 	a.write(map[string]any{"id": id, "event": "load", "recently_changed": cacheservice.RecentlyChanged(ctx)})
 	defer context.AfterFunc(ctx, func() { a.write(map[string]any{"id": id, "event": "stop"}) })()
-	switch r := <-loaded; {
+	r := <-loaded
+	if r.Becomes != "" {
+		ctx.Value(tenantKey{}).(*atomic.Pointer[string]).Store(&r.Becomes)
+	}
+	switch {
 	case r.Unencodable:
 		return json.RawMessage("unencodable"), nil
 	case r.Read != "":
