@@ -26,6 +26,7 @@ import type {
   WriteOptions,
 } from "./options.js";
 import { OVERDUE_MS } from "./origin.js";
+import { patternWarning } from "./patterns.js";
 import { Router, type RouterSettings } from "./router.js";
 import { callerKey, namesOf, requireFilters, TenantNames, throwawayKey, type Names, type Pattern } from "./tenants.js";
 import { traced } from "./tracing.js";
@@ -494,6 +495,9 @@ export class Client extends Cache implements AsyncDisposable {
     const loads = new Loads(router, closed.signal, settings.onError, options.isOutage);
     super({ router, loads, tracer, settings, closed: closed.signal, names, hasTenants }, json());
     this.#closed = closed;
+    const { prefixes } = settings.nearCache || {};
+    const warning = patternWarning({ "tenants.shared": options.tenants?.shared, "nearCache.prefixes": prefixes });
+    if (warning) settings.onError(warning);
   }
 
   nearCacheStats(): NearCacheStats {

@@ -17,7 +17,8 @@ export interface ClientOptions {
   maxPendingBytes?: number;
   /**
    * Gets the errors that reach no caller: a load without the cache, a failed refresh, a replaced or stale value.
-   * It also gets a warning with the reason UNCACHED if the calls of a namespace keep running without the cache.
+   * It also gets a warning with the reason UNCACHED if the calls of a namespace keep running without the cache, and
+   * one with PATTERN_AS_PREFIX if a prefix in these options looks like a pattern.
    * By default, those and one error of each other reason per minute become process warnings.
    */
   onError?: (error: CacheError) => void;
