@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -84,7 +85,9 @@ def test_the_package_runs_on_the_lowest_versions_that_it_declares(
     shared_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     declared = json.loads((PACKAGE / "package.json").read_text())
-    ranges = declared["dependencies"] | declared["peerDependencies"]
+    peers = declared["peerDependencies"].items()
+    required = {name: low for name, low in peers if name not in declared["peerDependenciesMeta"]}
+    ranges = declared["dependencies"] | required
     install(tmp_path, "commonjs", "keyv@5", *(f"{name}@{low.lstrip('^')}" for name, low in ranges.items()))
     (tmp_path / "main.js").write_text(f"{SERVICE}exports.roundTrip().then(console.log);")
     assert (
@@ -121,7 +124,7 @@ import { protect } from "cacheservice/nestjs";
 
 const [current, namespace] = [new AsyncLocalStorage<string>(), `${Math.random()}`];
 const options = () => {
-  const given = { timeoutMs: 30_000, tenants: { current }, allowTenants: true };
+  const given = { timeoutMs: 30_000, tenants: { current } };
   return { stores: [new KeyvStore(process.env.CACHE!, given)], namespace, ttl: 3_600_000 };
 };
 @Module({ imports: [protect(CacheModule.register(options()))] })
@@ -158,6 +161,22 @@ def test_nestjs_shares_a_query_within_a_tenant_and_stores_no_old_row(
     run(TOOLS / "tsc", *TSC_OPTIONS, "--experimentalDecorators", "main.ts", folder=tmp_path)
     printed = run("node", "main.js", folder=tmp_path, CACHE=shared_cluster.addresses[0])
     assert printed.splitlines() == ["a,b,a,b 2", "a,b,a,b", ",,,"]
+
+
+@pytest.mark.parametrize(
+    ("nest", "module", "manager", "keyv"), [("12", "12", "8", "6"), ("11", "3", "7", "5")]
+)
+def test_the_libraries_keep_tenants_apart_and_their_meaning_of_a_time_to_live(
+    shared_cluster: ProcessCluster, tmp_path: Path, nest: str, module: str, manager: str, keyv: str
+) -> None:
+    framework = (
+        f"@nestjs/{name}@{nest}" for name in ("common", "core", "platform-express", "platform-fastify")
+    )
+    caches = f"@nestjs/cache-manager@{module}", f"cache-manager@{manager}", f"keyv@{keyv}"
+    install(tmp_path, "module", *framework, *caches)
+    for name in ("libraries.mjs", "interceptors.mjs"):
+        shutil.copy(PACKAGE / "test/applications" / name, tmp_path)
+        run("node", name, folder=tmp_path, CACHE=shared_cluster.addresses[0])
 
 
 def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import { isPlain } from "./json.js";
 export const MAX_KEY_BYTES = 3072;
 export const MAX_TAG_BYTES = 128;
 const MAX_TAGS = 16;
-const TEN_YEARS_MS = 315_360_000_000;
+export const TEN_YEARS_MS = 315_360_000_000;
 
 export function invalid(field: string, bound: string, got: unknown): InvalidArgumentError {
   const message = `${field} must be ${bound}, got ${describe(got).slice(0, 200) || "nothing"}`;

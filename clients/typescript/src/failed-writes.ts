@@ -58,7 +58,7 @@ export class FailedWrites {
     return (this.#pending.get(key)?.id ?? "") + (this.#pending.get(start + ALL)?.id ?? "");
   }
 
-  /** Runs an unconditional write. It first removes what covers the keys, so that no removal follows it. */
+  /** Runs an unconditional write, and reports its error. It first removes what covers the keys, so no removal follows. */
   async write<T>(write: Write, names: Name[], work: () => Promise<T>): Promise<T> {
     try {
       while (names.some((name) => this.covering(name))) {
@@ -66,10 +66,8 @@ export class FailedWrites {
       }
       return await work();
     } catch (error) {
-      if (this.#isRetained) {
-        if (error instanceof CacheError) this.client["core"].settings.onError(error);
-        throw error;
-      }
+      this.client["core"].settings.onError(asCacheError(error));
+      if (this.#isRetained) throw error;
       for (const { key } of names) this.#add(write, key);
       // The client has counted a value that is too large.
       if (write === "set" && !isLost(error) && !isTooLarge(error)) {
@@ -174,6 +172,10 @@ export class FailedWrites {
   #lost(message: string): void {
     this.client["core"].settings.onError(new CacheError(message, { reason: "WRITES_LOST" }));
   }
+}
+
+export function asCacheError(cause: unknown): CacheError {
+  return cause instanceof CacheError ? cause : new CacheError(`a call of Keyv has failed: ${cause}`, { cause });
 }
 
 /** The framework has hidden the error, so nothing else tells whoever has run a script that a deletion is lost. */

@@ -1,14 +1,17 @@
+import { AsyncLocalStorage } from "node:async_hooks";
 import { createHash } from "node:crypto";
 import { EventEmitter } from "node:events";
+import { bindKeyv, storeOf } from "./bound-calls.js";
+import { wrapInterceptors } from "./cache-interceptor.js";
 import * as check from "./checks.js";
 import { Client, type Cache } from "./client.js";
-import { CacheError } from "./errors.js";
-import { ALL, FailedWrites, type Name } from "./failed-writes.js";
+import { ALL, asCacheError, FailedWrites, type Name } from "./failed-writes.js";
+import { durationsOf, keyvLifetime } from "./library-ttl.js";
 import { uncached, type Loader } from "./loads.js";
 import type { NearCache } from "./near-cache/near-cache.js";
 import { FIELDS, type ClientOptions } from "./options.js";
 import { namespaceOf } from "./ring.js";
-import { TenantNames, throwawayKey } from "./tenants.js";
+import { TenantNames, throwawayKey, type Names } from "./tenants.js";
 import { UncachedReason } from "./uncached.js";
 import { text } from "./values.js";
 
@@ -24,8 +27,9 @@ export interface KeyvStoreOptions extends Omit<ClientOptions, "nearCache"> {
   /** The start of all keys, which selects the namespace of the nodes' settings; by default "keyv:". */
   prefix?: string;
   /**
-   * Required if the client has tenants. It confirms that nothing above the store shares calls by their key.
-   * cache-manager's `wrap` does, unless it has the protection of "cacheservice/nestjs".
+   * With tenants, the store refuses all calls until `protect` or `protectWrap` of "cacheservice/nestjs" has it.
+   * Otherwise this confirms that nothing above the store shares results by their key, as cache-manager's `wrap` and
+   * a store in memory do.
    */
   allowTenants?: boolean;
 }
@@ -34,9 +38,9 @@ export interface KeyvStoreOptions extends Omit<ClientOptions, "nearCache"> {
  * A storage adapter for Keyv 5 and 6. Keyv 6 passes its namespace on only if all these methods are `async`.
  * Each Keyv instance needs its own store, but stores can share a client. It has no `iterator`, and hashes long keys.
  *
- * The keys of a failed `set`, `delete` or `clear` are misses, and are deleted when the cache is back: up to 4 MiB of
- * keys each for deletions and other writes. In a journaled, strict or noeviction namespace it deletes nothing, and
- * passes the error to `onError` and to Keyv.
+ * The error of a failed `set`, `delete` or `clear` goes to `onError` and to Keyv. Its keys are misses, and are deleted
+ * when the cache is back: up to 4 MiB of keys each for deletions and other writes. In a journaled, strict or noeviction
+ * namespace, the store deletes nothing.
  *
  * With tenants, the client's `shared` prefixes are matched against the keys that the application gives to Keyv.
  */
@@ -53,6 +57,10 @@ export class KeyvStore extends EventEmitter {
   #scope?: { namespace?: string; start: string };
   /** Keyv hides the errors of its store from the application. */
   readonly #failed: FailedWrites;
+  /** The tenant for which the present call of Keyv or cache-manager began. */
+  readonly #began = new AsyncLocalStorage<Names>();
+  /** Whether something above the store may mix up tenants. */
+  #isUnsafe: boolean;
 
   /** Takes a client, or the targets for a new one. `disconnect` closes only a client that the store has created. */
   constructor(client: Client | string | readonly string[], options: KeyvStoreOptions = {}) {
@@ -60,10 +68,7 @@ export class KeyvStore extends EventEmitter {
     check.options(options, ["prefix", "allowTenants", ...(client instanceof Client ? ["nearCache"] : FIELDS.client)]);
     const { prefix = "keyv:", nearCache, allowTenants, ...rest } = options;
     const hasTenants = client instanceof Client ? client["core"].hasTenants : rest.tenants !== undefined;
-    if (!check.flag("allowTenants", allowTenants) && hasTenants) {
-      const why = "cache-manager's wrap gives one tenant's result to another without `protect` of cacheservice/nestjs";
-      throw check.invalid("allowTenants", `true, once you use that protection or no wrap (${why})`, allowTenants);
-    }
+    this.#isUnsafe = !check.flag("allowTenants", allowTenants) && hasTenants;
     if (client instanceof Client && nearCache !== undefined && nearCache !== true) {
       throw check.invalid("nearCache", "true, or else an option of the client that the store is given", nearCache);
     }
@@ -74,21 +79,20 @@ export class KeyvStore extends EventEmitter {
     if (nearCache === true) this.#nearCache = this.#core.router.nearCache;
     this.#cache = used.withStoredKeys(text);
     this.#failed = new FailedWrites(this.#cache, () => (hasTenants ? `${namespaceOf(this.#start)}:` : this.#start));
+    if (hasTenants) wrapInterceptors();
   }
 
   async get<Value>(key: string): Promise<Value | undefined> {
-    const name = this.#find(key);
-    if (!name) this.countUncached(key, UncachedReason.NO_TENANT);
-    return name && !this.#failed.covering(name) ? (this.#cache.get(name.key) as Promise<Value | undefined>) : undefined;
+    return (this.#isUnsafe ? this.#refusal() : this.#get(key)) as Promise<Value | undefined>;
   }
 
   async getMany<Value>(keys: string[]): Promise<(Value | undefined)[]> {
-    return Promise.all(keys.map((key) => this.get<Value>(key)));
+    return Promise.all(keys.map(async (key) => this.#get(key) as Promise<Value | undefined>));
   }
 
   /** @internal Like the client's. An entry that a failed write has outdated is neither read nor replaced. */
-  getOrLoad(key: string, loader: Loader<string>, background: boolean): Promise<string | undefined> {
-    const name = this.#find(key);
+  getOrLoad(names: Names, key: string, loader: Loader<string>, background: boolean): Promise<string | undefined> {
+    const name = this.#find(names, key);
     const failure = name && this.#failed.covering(name);
     if (name && !failure) return this.#cache.getOrLoad(name.key, loader, { background });
     const why = name ? { key: name.key } : { key: nameOf(this.#start, key).key, reason: UncachedReason.NO_TENANT };
@@ -96,8 +100,60 @@ export class KeyvStore extends EventEmitter {
   }
 
   /** @internal Counts a call that has run without the cache. */
-  countUncached(key: string, reason: UncachedReason): void {
-    this.#core.router.uncached.add((this.#find(key) ?? nameOf(this.#start, key)).key, reason);
+  countUncached(names: Names, key: string, reason: UncachedReason): void {
+    this.#core.router.uncached.add((this.#find(names, key) ?? nameOf(this.#start, key)).key, reason);
+  }
+
+  /** @internal Notes that the cache-manager above it keeps tenants apart. */
+  markProtected(): void {
+    this.#isUnsafe = false;
+  }
+
+  /** @internal Whether a cache with this many stores keeps tenants apart. Reports it if not. */
+  admitsCache(stores: number): boolean {
+    if (this.#isUnsafe) this.report(unprotected());
+    else if (stores > 1) this.report(check.invalid("stores", "one KeyvStore, since others mix up tenants", stores));
+    return !this.#isUnsafe && stores === 1;
+  }
+
+  /** @internal Reads the tenant. One that cannot be read is reported, and counts as none. */
+  currentNames(): Names {
+    try {
+      return this.#core.names();
+    } catch (error) {
+      this.report(error);
+      return new TenantNames(undefined);
+    }
+  }
+
+  /** @internal The tenant for which the present call began, or else the current one. */
+  callerNames(): Names {
+    return (this.hasTenants && this.#began.getStore()) || this.currentNames();
+  }
+
+  /** @internal Whatever the work asks of the store is for this tenant. */
+  within<T>(names: Names, work: () => T): T {
+    return this.#began.run(names, work);
+  }
+
+  /** @internal Whether the key is shared, or there is a tenant. */
+  hasPlace(names: Names, key: string): boolean {
+    return this.#startFor(names, key, false) !== undefined;
+  }
+
+  /** @internal Throws if the key needs a tenant, and there is none. Undefined stands for all keys. */
+  requireTenant(names: Names, key: string | undefined): void {
+    this.#startFor(names, key, true);
+  }
+
+  /** @internal Passes an error that Keyv may hide to `onError`. */
+  report(error: unknown): void {
+    this.#core.settings.onError(asCacheError(error));
+  }
+
+  /** @internal */
+  get hasTenants(): boolean {
+    return this.#core.hasTenants;
   }
 
   /** @internal */
@@ -105,12 +161,17 @@ export class KeyvStore extends EventEmitter {
     return this.#core.closed.aborted;
   }
 
-  async set(key: string, value: string, ttlMs = 0): Promise<boolean> {
-    const name = this.#name(key);
-    if (ttlMs < 0) {
-      await this.delete(key);
+  /** Takes the time to live as Keyv 5 does, because Keyv 6 passes on only finite ones above 0. */
+  async set(key: string, value: string, ttl?: number): Promise<boolean> {
+    const [name, lifetime] = [this.#name(key), keyvLifetime(ttl, true) ?? Infinity];
+    if (lifetime < 0) {
+      await this.#delete(name);
       this.#core.router.uncached.add(name.key, UncachedReason.SET_BECAME_DELETION);
-    } else await this.#failed.write("set", [name], () => this.#cache.set(name.key, value, { ttlMs: ttlMs || null }));
+    } else {
+      // Keyv 6 does not say whether no expiry was asked for, so the namespace's default applies to all such entries.
+      const { ttlMs } = durationsOf(lifetime === Infinity ? undefined : lifetime);
+      await this.#failed.write("set", [name], () => this.#cache.set(name.key, value, { ttlMs }));
+    }
     return true;
   }
 
@@ -119,7 +180,7 @@ export class KeyvStore extends EventEmitter {
   }
 
   async has(key: string): Promise<boolean> {
-    return (await this.get(key)) !== undefined;
+    return (await this.#get(key)) !== undefined;
   }
 
   async hasMany(keys: string[]): Promise<boolean[]> {
@@ -127,8 +188,7 @@ export class KeyvStore extends EventEmitter {
   }
 
   async delete(key: string): Promise<boolean> {
-    const name = this.#name(key);
-    return this.#failed.write("delete", [name], () => this.#cache.delete(name.key));
+    return this.#delete(this.#name(key));
   }
 
   async deleteMany(keys: string[]): Promise<boolean> {
@@ -138,7 +198,7 @@ export class KeyvStore extends EventEmitter {
 
   /** Removes the entries of this Keyv namespace, and no others. With tenants, it removes only the current tenant's. */
   async clear(): Promise<void> {
-    const start = this.#startFor(undefined, true)!;
+    const start = this.#reported((names) => this.#startFor(names, undefined, true)!);
     await this.#failed.write("delete", [{ key: start + ALL, start }], () => this.#cache.invalidatePrefix(start));
   }
 
@@ -147,30 +207,62 @@ export class KeyvStore extends EventEmitter {
     await this.#failed.finish().finally(() => this.#ownClient?.close());
   }
 
+  #get(key: string): Promise<string | undefined> | undefined {
+    const name = this.#reported((names) => {
+      const found = this.#find(names, key);
+      if (!found) this.countUncached(names, key, UncachedReason.NO_TENANT);
+      return found;
+    });
+    return name && !this.#failed.covering(name) ? this.#cache.get(name.key) : undefined;
+  }
+
+  #delete(name: Name): Promise<boolean> {
+    return this.#failed.write("delete", [name], () => this.#cache.delete(name.key));
+  }
+
+  /**
+   * Keyv and cache-manager take an error for a miss, after which `wrap` gives one load to the callers of all tenants.
+   * But they resolve with an entry's value, so this entry makes them reject.
+   */
+  #refusal(): unknown {
+    const error = unprotected();
+    this.report(error);
+    const refuse = () => {
+      throw error;
+    };
+    return { value: { then: refuse, toJSON: refuse } }; // No other store gets a copy.
+  }
+
+  /** Runs the first step of one of Keyv's calls, and reports its error. */
+  #reported<T>(step: (names: Names) => T): T {
+    try {
+      if (this.#isUnsafe) throw unprotected();
+      return step(this.callerNames());
+    } catch (error) {
+      this.report(error);
+      throw error;
+    }
+  }
+
   /** For a write, which must have a tenant if the key needs one. */
   #name(key: string): Name {
-    return nameOf(this.#startFor(key, true)!, key);
+    return this.#reported((names) => nameOf(this.#startFor(names, key, true)!, key));
   }
 
   /** For a read, which misses otherwise. */
-  #find(key: string): Name | undefined {
-    const start = this.#startFor(key, false);
+  #find(names: Names, key: string): Name | undefined {
+    const start = this.#startFor(names, key, false);
     return start === undefined ? undefined : nameOf(start, key);
   }
 
   /** Returns how the stored key begins, with the tenant unless the application's key is shared. */
-  #startFor(key: string | undefined, isRequired: boolean): string | undefined {
-    try {
-      const [names, start] = [this.#core.names(), this.#start];
-      if (!(names instanceof TenantNames)) return start;
-      const added = `${this.namespace}:`; // By Keyv 5.
-      const named = this.namespace && key?.startsWith(added) ? key.slice(added.length) : key;
-      if (named !== undefined && names.isShared(named)) return names.sharedKey(start);
-      return isRequired || names.hasTenant ? names.ownKey(start, named ?? "") : undefined;
-    } catch (error) {
-      if (error instanceof CacheError) this.#core.settings.onError(error); // Keyv hides it.
-      throw error;
-    }
+  #startFor(names: Names, key: string | undefined, isRequired: boolean): string | undefined {
+    const start = this.#start;
+    if (!(names instanceof TenantNames)) return start;
+    const added = `${this.namespace}:`; // By Keyv 5.
+    const named = this.namespace && key?.startsWith(added) ? key.slice(added.length) : key;
+    if (named !== undefined && names.isShared(named)) return names.sharedKey(start);
+    return isRequired || names.hasTenant ? names.ownKey(start, named ?? "") : undefined;
   }
 
   /**
@@ -185,6 +277,23 @@ export class KeyvStore extends EventEmitter {
     }
     return this.#scope.start;
   }
+}
+
+/**
+ * Returns the same Keyv, whose store must be a KeyvStore. With tenants, each call then keeps the tenant for which it
+ * began, and a write or a deletion without one rejects. `protect` and `protectWrap` include this.
+ */
+export function protectKeyv<Keyv extends object>(keyv: Keyv): Keyv {
+  if (!storeOf(keyv)) throw check.invalid("keyv", "a Keyv whose store is a KeyvStore", "another");
+  bindKeyv(keyv);
+  return keyv;
+}
+
+function unprotected(): Error {
+  const bound =
+    "in `protect` or `protectWrap` of cacheservice/nestjs, since cache-manager would give one tenant's " +
+    "result to another (for Keyv alone, pass allowTenants: true)";
+  return check.invalid("a store with tenants", bound, "one without");
 }
 
 /** Keyv takes any string, such as a URL or a query, so a long or malformed one is replaced by its hash. */

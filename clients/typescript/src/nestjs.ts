@@ -1,11 +1,16 @@
-// Puts cache-manager's `wrap` on the client's loading. It imports neither NestJS nor cache-manager, so that it works
-// with the application's versions of them.
+// Puts cache-manager's `wrap` on the client's loading, and keeps tenants apart in its other calls. It depends on neither
+// NestJS nor cache-manager, so that it works with the application's versions of them.
 
 import type { EventEmitter } from "node:events";
 import { isDeepStrictEqual } from "node:util";
+import { begin, bindCache, storeOf } from "./bound-calls.js";
+import { coversModule, wrapInterceptors } from "./cache-interceptor.js";
 import * as check from "./checks.js";
-import { KeyvStore } from "./keyv.js";
+import { CacheError, FailedPreconditionError } from "./errors.js";
+import type { KeyvStore } from "./keyv.js";
+import { durationsOf, OMITTED, ruleOf8, ruleUpTo7, type KeyvTtls, type Lifetime, type TtlRule } from "./library-ttl.js";
 import type { LoadContext } from "./loads.js";
+import type { Names } from "./tenants.js";
 import { UncachedReason } from "./uncached.js";
 
 type Duration = number | ((value: unknown) => number);
@@ -31,6 +36,7 @@ interface Envelope {
 /** The parts of cache-manager 6 to 8 that are used here. */
 export interface CacheManager {
   stores: readonly object[];
+  set(key: string, value: any): unknown;
   wrap: unknown;
   off(event: "refresh", listener: () => void): EventEmitter;
 }
@@ -51,7 +57,14 @@ export function protect<Module extends { module: object; providers?: unknown[] }
   const original = providers?.find((each) => each.provide === "CACHE_MANAGER");
   if (!original) throw check.invalid("module", "the result of CacheModule.register or registerAsync", module);
   // It replaces the module's own provider, so no service ever sees the cache without the protection.
-  const useFactory = async (options: CacheDefaults) => protectWrap(await original.useFactory(options), options);
+  const useFactory = async (options: CacheDefaults) => {
+    const cache = protectWrap(await original.useFactory(options), options);
+    if (!storeOf(cache.stores[0])!.hasTenants || coversModule(module.module)) return cache;
+    throw new FailedPreconditionError(
+      "CacheInterceptor could mix up tenants, because cacheservice cannot load the application's " +
+        "@nestjs/cache-manager and rxjs. Install them beside it, and bundle all three or none",
+    );
+  };
   return { ...module, providers: [...(module.providers ?? []), { ...original, useFactory }] };
 }
 
@@ -61,25 +74,34 @@ export function protect<Module extends { module: object; providers?: unknown[] }
  *
  * The cache's only store must be a KeyvStore. `options` are those that `createCache` was given. Entries are those of
  * `get` and `set`, but Keyv's hooks and statistics do not see `wrap`. `refreshThreshold` takes effect when `wrap`
- * stores an entry.
+ * stores an entry. A time to live means what it does in the application's versions, up to ten years.
+ *
+ * With tenants, each call keeps the tenant for which it began, and NestJS's CacheInterceptor that of its request.
+ * A write or a deletion without a tenant rejects.
  */
 export function protectWrap<Cache extends CacheManager>(cache: Cache, options: CacheDefaults): Cache {
   if (typeof options !== "object" || !options) throw check.invalid("options", "those of createCache", options);
   const entries = entriesOf(cache);
+  const { store } = entries;
   const events = cache.off("refresh", () => {}); // Removes nothing, and returns the cache's emitter.
-  const wrapper = new Wrapper(entries, events);
-  cache.wrap = async (key: string, load: () => unknown, ttl?: Duration | WrapOptions, refreshThreshold?: Duration) => {
-    const given = ttl && typeof ttl === "object" ? ttl : { ttl, refreshThreshold };
-    const found = await wrapper.wrap(key, load, given, options);
+  // Version 8 has no number to ask for. It takes `ttl` as a rest parameter, to see whether it is omitted.
+  const wrapper = new Wrapper(entries, events, (cache.set.length === 2 ? ruleOf8 : ruleUpTo7)(entries), options);
+  cache.wrap = async (key: string, load: () => unknown, ...rest: [(Duration | WrapOptions)?, Duration?]) => {
+    const [ttl, refreshThreshold] = rest;
+    const given = ttl && typeof ttl === "object" ? ttl : rest.length ? { ttl, refreshThreshold } : {};
+    const found = await begin(store, (names) => wrapper.wrap(names, key, load, given));
     return given.raw ? found : found.value;
   };
+  // Such as a value that Keyv cannot serialize. The store has reported its own errors.
+  (cache.stores[0] as EventEmitter).on("error", (error) => error instanceof CacheError || store.report(error));
+  if (bindCache(cache)) wrapInterceptors(); // The store may be older than NestJS.
+  store.markProtected();
   return cache;
 }
 
 /** The entries of one Keyv instance. */
-interface Entries {
+interface Entries extends KeyvTtls {
   store: KeyvStore;
-  defaultTtl(): number | undefined;
   /** Returns the key that Keyv would pass to its store. */
   key(key: string): string;
   encode(envelope: Envelope): Promise<string>;
@@ -88,14 +110,15 @@ interface Entries {
 
 function entriesOf({ stores }: CacheManager): Entries {
   const keyv: any = stores?.[0];
-  const store = keyv?.store?.store ?? keyv?.store; // Keyv 6 puts an adapter in between.
-  if (!(store instanceof KeyvStore) || stores.length > 1) {
+  const store = storeOf(keyv);
+  if (!store || stores.length > 1) {
     // Another store would keep old values, and mix up tenants.
     throw check.invalid("stores", "one KeyvStore (for copies in memory, give it nearCache: true)", "others");
   }
   const isKeyv5 = "serializeData" in keyv;
   return {
     store,
+    isKeyv5,
     defaultTtl: () => keyv.ttl,
     key: (key) => (isKeyv5 ? keyv._getKeyPrefix(key) : keyv.sanitize?.enabled ? keyv.sanitize.cleanKey(key) : key),
     encode: (envelope) => (isKeyv5 ? keyv.serializeData(envelope) : keyv.encode(envelope)),
@@ -103,28 +126,42 @@ function entriesOf({ stores }: CacheManager): Entries {
   };
 }
 
+interface Loaded {
+  value: unknown;
+  lifetime?: Lifetime;
+  isKept: boolean;
+}
+
 class Wrapper {
   constructor(
     private readonly entries: Entries,
     private readonly events: EventEmitter,
+    private readonly lifetimeOf: TtlRule,
+    private readonly defaults: CacheDefaults,
   ) {}
 
-  async wrap(key: string, load: () => unknown, given: WrapOptions, defaults: CacheDefaults): Promise<Envelope> {
-    const { entries } = this;
+  async wrap(names: Names, key: string, load: () => unknown, given: WrapOptions): Promise<Envelope> {
+    const { entries, defaults } = this;
     const [stored, refreshes] = [entries.key(key), Boolean(given.refreshThreshold ?? defaults.refreshThreshold)];
-    let running: Promise<unknown> | undefined;
+    const ttl = "ttl" in given ? given.ttl : OMITTED;
+    const fixed = typeof ttl === "function" ? undefined : this.lifetimeOf(ttl, defaults.ttl);
+    let running: Promise<Loaded> | undefined;
     let own: { envelope: Envelope; text: string } | undefined;
+    const run = async (): Promise<Loaded> => {
+      const value = await load();
+      if (value === undefined) return { value, isKept: false }; // Applications rely on that.
+      const lifetime = typeof ttl === "function" ? this.lifetimeOf(ttl(value), defaults.ttl) : fixed;
+      return { value, lifetime, isKept: lifetime === undefined || lifetime > 0 };
+    };
     const loader = async (_: AbortSignal, context: LoadContext) => {
-      const value = await (running = (async () => load())());
+      const { value, lifetime, isKept } = await (running = run());
       if (value === undefined) {
-        if (context.verified === undefined) context.keep(false); // Applications rely on that.
+        if (context.verified === undefined) context.keep(false);
         return undefined;
       }
-      const ttlMs = durationOf(given.ttl, value) ?? defaults.ttl ?? entries.defaultTtl() ?? 0;
-      const thresholdMs = durationOf(given.refreshThreshold, value) ?? defaults.refreshThreshold ?? 0;
-      const staleMs = Math.max(0, Math.min(thresholdMs, ttlMs - 1));
-      context.keep(ttlMs < 0 ? false : { ttlMs: ttlMs - staleMs || null, staleMs });
-      const envelope = { value, expires: ttlMs ? Date.now() + ttlMs : undefined };
+      const threshold = durationOf(given.refreshThreshold, value) ?? defaults.refreshThreshold;
+      context.keep(isKept && durationsOf(lifetime, threshold));
+      const envelope = { value, expires: Number.isFinite(lifetime) ? Math.ceil(Date.now() + lifetime!) : undefined };
       own = { envelope, text: await this.#encode(envelope, context.verified as string | undefined) };
       return own.text;
     };
@@ -132,7 +169,7 @@ class Wrapper {
     for (let attempt = 0; attempt < 2; attempt++) {
       let text;
       try {
-        text = await entries.store.getOrLoad(stored, loader, refreshes);
+        text = await entries.store.getOrLoad(names, stored, loader, refreshes);
       } catch (error) {
         if (entries.store.isClosed) break; // NestJS may disconnect its stores before the last requests have ended.
         throw error;
@@ -141,13 +178,15 @@ class Wrapper {
       if (text === own?.text) return own.envelope; // As without a cache, with its classes and dates.
       const found = await entries.decode(text);
       if (found?.value !== undefined) {
-        if (refreshes && running) void this.#followRefresh(key, found.value, running);
+        if (refreshes && running) void this.#followRefresh(names, key, found.value, running);
         return found;
       }
-      await this.#remove(key);
+      await this.#remove(names, key);
     }
-    const value = await (running ?? load());
-    if (value !== undefined && !entries.store.isClosed) entries.store.countUncached(stored, UncachedReason.LOST_LEASE);
+    const { value } = await (running ?? run());
+    if (value !== undefined && !entries.store.isClosed) {
+      entries.store.countUncached(names, stored, UncachedReason.LOST_LEASE);
+    }
     return { value };
   }
 
@@ -160,19 +199,20 @@ class Wrapper {
     return isDeepStrictEqual(await decode(text), cached) ? verified : text;
   }
 
-  async #followRefresh(key: string, old: unknown, running: Promise<unknown>): Promise<void> {
+  async #followRefresh(names: Names, key: string, old: unknown, running: Promise<Loaded>): Promise<void> {
     try {
-      const value = await running;
+      const { value, isKept } = await running;
       this.events.emit("refresh", { key, value });
-      if (value === undefined) await this.#remove(key);
+      if (!isKept) await this.#remove(names, key);
     } catch (error) {
       this.events.emit("refresh", { key, value: old, error });
     }
   }
 
   /** The store makes up for a failure. */
-  async #remove(key: string): Promise<void> {
-    await this.entries.store.delete(this.entries.key(key)).catch(() => {});
+  async #remove(names: Names, key: string): Promise<void> {
+    const { store } = this.entries;
+    await store.within(names, () => store.delete(this.entries.key(key))).catch(() => {});
   }
 }
 

@@ -16,6 +16,11 @@ const FILTER_PROTOCOL = 16;
 
 /** Checks the names in one call, and returns them as they are stored. Without tenants, they stay as they are. */
 export class Names {
+  /** Whether both are of the same tenant, or of none. */
+  equals(other: Names): boolean {
+    return this === other;
+  }
+
   /** Like `key`, but undefined if the key can have no entry. Then a read misses, and a load runs uncached. */
   find(key: string): string | undefined {
     return this.key(key);
@@ -65,6 +70,10 @@ export class TenantNames extends Names {
 
   get hasTenant(): boolean {
     return this.#mark !== "";
+  }
+
+  override equals(other: Names): boolean {
+    return other instanceof TenantNames && other.#mark === this.#mark;
   }
 
   isShared(name: string): boolean {

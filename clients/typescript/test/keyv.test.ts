@@ -3,7 +3,7 @@ import Keyv, { type KeyvStoreAdapter } from "keyv";
 import * as vitest from "vitest";
 import { afterAll, describe, expect, test } from "vitest";
 import { ClusterServiceClient } from "../src/generated/cacheservice/v1/cluster.js";
-import { Client } from "../src/index.js";
+import { Client, type CacheError } from "../src/index.js";
 import { KeyvStore } from "../src/keyv.js";
 import { TARGET, timeoutMs } from "./cluster.js";
 import { refusing } from "./faults.js";
@@ -40,27 +40,29 @@ test("disconnect closes only the store's own client", async () => {
 
 /** A Keyv whose client refuses all calls while `outage` runs, and a Keyv of another process. */
 function failing(namespace: string, target = TARGET) {
-  const errors: string[] = [];
-  const own = new Client(target, { timeoutMs, onError: (error) => void errors.push(error.message) });
+  const [errors, reasons] = [[] as string[], new Set<string>()];
+  const onError = ({ reason, message }: CacheError) =>
+    reason === "WRITES_LOST" ? errors.push(message) : reasons.add(reason);
+  const own = new Client(target, { timeoutMs, onError });
   vitest.onTestFinished(() => own.close().then(() => void (process.exitCode = 0)));
   const outage = (work: () => Promise<unknown>) => refusing(own, work);
   const [keyv, other] = [new KeyvStore(own), store()].map((store) => new Keyv({ store, namespace }));
-  return { keyv, other, outage, errors, own };
+  return { keyv, other, outage, errors, reasons, own };
 }
 
 test.each<[string, (keyv: Keyv) => Promise<unknown>]>([
   ["set", (keyv) => Promise.all([keyv.set("a", "lost"), keyv.setMany([{ key: "b", value: "lost" }])])],
   ["delete", (keyv) => Promise.all([keyv.delete("a"), keyv.deleteMany(["b"])])],
   ["clear", (keyv) => keyv.clear()],
-])("a failed %s is made up for, but not after a later write", async (name, write) => {
-  const { keyv, other, outage, errors } = failing(`failed-${name}`);
+])("a failed %s is reported and made up for, but not after a later write", async (name, write) => {
+  const { keyv, other, outage, errors, reasons } = failing(`failed-${name}`);
   await Promise.all([keyv.set("a", "old"), keyv.set("b", "old")]);
   await outage(() => write(keyv));
   expect(await keyv.getMany(["a", "b"])).toEqual([undefined, undefined]);
   await keyv.set("b", "new");
   await expect.poll(() => other.get("a"), { timeout: timeoutMs }).toBeUndefined();
   await keyv.disconnect();
-  expect([await keyv.get("b"), errors]).toEqual(["new", []]);
+  expect([await keyv.get("b"), errors, [...reasons]]).toEqual(["new", [], ["OVERLOADED"]]);
 });
 
 test("a write after a failed one waits for a topology that is on its way", async () => {
@@ -81,10 +83,10 @@ test("a write after a failed one waits for a topology that is on its way", async
 const RETAINED = process.env.CACHESERVICE_NOEVICTION_TARGET;
 
 test.runIf(RETAINED)("a failed set of a session is reported, and deletes nothing", async () => {
-  const { keyv, outage, errors } = failing("sessions", RETAINED);
+  const { keyv, outage, reasons } = failing("sessions", RETAINED);
   await keyv.set("a", "old");
   await outage(() => keyv.set("a", "lost"));
-  await expect.poll(() => errors, { timeout: timeoutMs }).toHaveLength(1);
+  expect([...reasons]).toEqual(["OVERLOADED"]);
   await keyv.disconnect();
   expect(await keyv.get("a")).toBe("old");
 });

@@ -2,7 +2,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
 import { createCache } from "cache-manager";
 import Keyv from "keyv";
-import { expect, onTestFinished, test, vi } from "vitest";
+import { assert, expect, onTestFinished, test, vi } from "vitest";
 import { Client, text, type ClientOptions } from "../src/index.js";
 import { KeyvStore } from "../src/keyv.js";
 import { protect, protectWrap, type CacheDefaults } from "../src/nestjs.js";
@@ -15,7 +15,7 @@ const HOUR_MS = 3_600_000;
 function instance(namespace: string, defaults: CacheDefaults = {}, options: ClientOptions = {}, target = TARGET) {
   const client = new Client(target, { timeoutMs, ...options });
   onTestFinished(() => client.close());
-  const stores = [new Keyv({ store: new KeyvStore(client, { allowTenants: true }), namespace })];
+  const stores = [new Keyv({ store: new KeyvStore(client), namespace })];
   const stored = (key: string) => `keyv:${namespace}:${namespace}:${key}`;
   return { cache: protectWrap(createCache({ ...defaults, stores }), defaults), client, stored };
 }
@@ -69,7 +69,7 @@ test("the time to live is the call's, or else the cache's, or else Keyv's", asyn
   expect(await hours(withDefault)).toEqual([2, 2]);
   expect(await hours(withDefault, 3 * HOUR_MS)).toEqual([3, 3]);
   expect(await hours(withDefault, { ttl: (value: number) => value * HOUR_MS })).toEqual([4, 4]);
-  expect(await hours(withDefault, 0)).toEqual([expect.toSatisfy((left) => left > 4), undefined]); // The nodes decide.
+  expect(await hours(withDefault, 0)).toEqual([10 * 365 * 24, undefined]);
   expect(await hours(withDefault, -1)).toEqual([undefined, undefined]);
 });
 
@@ -95,6 +95,35 @@ test.each(["new", undefined])("below refreshThreshold, one caller loads %s in th
   query.end(value);
   await expect.poll(() => caches[1].get("row"), { timeout: timeoutMs }).toBe(value);
   expect([query.load.mock.calls.length, refreshed.mock.calls]).toEqual([1, [[{ key: "row", value }]]]);
+});
+
+test("a refresh whose result must not be kept removes the old row", async () => {
+  const { cache } = instance(randomUUID(), { refreshThreshold: HOUR_MS });
+  const [ttl, load] = [(row: string) => (row === "old" ? HOUR_MS : -1), vi.fn(() => "new")];
+  await cache.wrap("row", () => "old", ttl);
+  while (!load.mock.calls.length) await cache.wrap("row", load, ttl);
+  await expect.poll(() => cache.get("row"), { timeout: timeoutMs }).toBeUndefined();
+});
+
+test("a value that Keyv cannot serialize reaches onError", async () => {
+  const messages: string[] = [];
+  const { cache } = instance(randomUUID(), {}, { onError: ({ message }) => void messages.push(message) });
+  await cache.mset([{ key: "row", value: { toJSON: () => assert.fail("no JSON") } }]);
+  expect(messages).toEqual([expect.stringContaining("no JSON")]);
+});
+
+test("a call and its refresh keep the tenant for which they began", async () => {
+  let tenant = "a";
+  const defaults = { ttl: HOUR_MS, refreshThreshold: HOUR_MS };
+  const { cache } = instance(randomUUID(), defaults, { tenants: { current: () => tenant } });
+  const as = <T>(name: string, call: () => T) => [(tenant = name), call(), (tenant = "b")][1] as T;
+  const read = () => Promise.all(["a", "b"].map((name) => as(name, () => cache.get("row"))));
+  await as("b", () => cache.set("row", "of b"));
+  await as("a", () => cache.wrap("row", () => "of a"));
+  expect(await read()).toEqual(["of a", "of b"]);
+  const gone = vi.fn(() => undefined);
+  while (!gone.mock.calls.length) await as("a", () => cache.wrap("row", gone));
+  await expect.poll(read, { timeout: timeoutMs }).toEqual([undefined, "of b"]);
 });
 
 test("the old row is not served after a deletion has failed", async () => {

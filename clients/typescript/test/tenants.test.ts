@@ -2,6 +2,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
+import { createCache } from "cache-manager";
 import Keyv from "keyv";
 import { expect, onTestFinished, test } from "vitest";
 import { ClusterServiceClient, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
@@ -71,9 +72,24 @@ test("only a running node that is known to be old keeps a tenant from being remo
   expect(() => requireFilters(Topology.create({ members }))).toThrow("version of old cannot");
 });
 
-test("a Keyv store refuses tenants by default, because wrap would mix them up", () => {
-  expect(() => new KeyvStore(connect())).toThrow("allowTenants");
-  expect(() => new KeyvStore(TARGET, { tenants })).toThrow("allowTenants");
+test("a prefix that looks like a pattern is questioned", () => {
+  const warnings: string[] = [];
+  const onError = ({ message }: Error) => void warnings.push(message);
+  connect({ onError, tenants: { current, shared: ["plan:", "{plans}:"] }, nearCache: { prefixes: ["", "a%20b"] } });
+  connect({ onError, tenants: { current, shared: ["plan:*"] }, nearCache: { prefixes: ["user:${id}"] } });
+  expect(warnings).toEqual([expect.stringMatching(/shared, "plan:\*" .* write "plan:" .*prefixes, .* write "user:" /)]);
+});
+
+test("a store without protection refuses tenants, and lets no wrap share a load or keep a copy", async () => {
+  const errors: string[] = [];
+  const keyv = new Keyv({ store: new KeyvStore(connect({ onError: ({ message }) => void errors.push(message) })) });
+  await current.run("a", async () => {
+    await expect(keyv.get("key")).rejects.toThrow("protect");
+    expect([await keyv.set("key", 1), errors]).toEqual([false, Array(2).fill(expect.stringContaining("protect"))]);
+    for (const cache of [[keyv], [new Keyv(), keyv]].map((stores) => createCache({ stores }))) {
+      for (const value of [1, 2]) await expect(cache.wrap("key", () => value)).rejects.toThrow("protect");
+    }
+  });
 });
 
 test.each([true, false])("Keyv keeps tenants apart, with useKeyPrefix %s", async (useKeyPrefix) => {

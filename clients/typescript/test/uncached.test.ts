@@ -12,6 +12,7 @@ import { KeyvStore } from "../src/keyv.js";
 import { protectWrap } from "../src/nestjs.js";
 import { UncachedCalls } from "../src/uncached.js";
 import { TARGET, timeoutMs } from "./cluster.js";
+import { refusing } from "./faults.js";
 
 const UNTIL_WARNING = 20;
 const LARGE = "x".repeat(200);
@@ -33,7 +34,7 @@ function connect(options: ClientOptions = {}) {
     ...options,
   });
   onTestFinished(() => client.close());
-  const keyv = new Keyv({ store: new KeyvStore(client, { allowTenants: true, prefix: "own:" }) });
+  const keyv = new Keyv({ store: new KeyvStore(client, { prefix: "own:" }) });
   async function counts(): Promise<Record<string, unknown>> {
     const all = (await reader.collect()).resourceMetrics.scopeMetrics.flatMap(({ metrics }) => metrics);
     const points = all.find(({ descriptor }) => descriptor.name === "cacheservice.client.uncached")?.dataPoints ?? [];
@@ -57,7 +58,7 @@ test.each<Way>([
   ["a deletion", "lost_lease", ({ client, key }) => client.getOrLoad(key, () => client.delete(key))],
   ["a large set", "set_became_deletion", ({ client, key }) => client.set(key, LARGE).catch(() => {})],
   ["Keyv's large set", "set_became_deletion", ({ keyv, key }) => keyv.set(key, LARGE)],
-  ["Keyv's refused set", "set_became_deletion", ({ keyv, key }) => keyv.set(key, 1, 2 ** 50)],
+  ["Keyv's refused set", "set_became_deletion", ({ client, keyv, key }) => refusing(client, () => keyv.set(key, 1))],
   ["Keyv's expired set", "set_became_deletion", ({ keyv, key }) => keyv.store.set(key, "1", -1)],
   ["wrap's negative ttl", "declined", ({ manager, key }) => manager.wrap(key, () => 1, -1)],
 ])("%s counts as %s", async (_, reason, call) => {
