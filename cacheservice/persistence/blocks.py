@@ -24,7 +24,7 @@ from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.shard.compression import Compression
 from cacheservice.node.shard.disk.journal import PendingRecords
 from cacheservice.node.shard.shard import Shard
-from cacheservice.node.tombstones.stored_form import from_stored, to_stored
+from cacheservice.node.tombstones.stored_form import from_stored
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 from cacheservice.persistence.assembly import part_rows
 from cacheservice.store import (
@@ -314,8 +314,7 @@ def deletion_from(row: SnapshotRow) -> Change:
 
 
 def range_tombstone_row(tombstone: RangeTombstone) -> SnapshotRow:
-    kind, pattern, version = to_stored(tombstone)
-    return pattern, _RANGE_TOMBSTONE.pack(kind, version)
+    return tombstone.pattern, _RANGE_TOMBSTONE.pack(tombstone.kind, tombstone.version)
 
 
 def range_tombstone_from(row: SnapshotRow) -> RangeTombstone:

@@ -31,6 +31,7 @@ from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.node import Node
 from cacheservice.node.replication.forked_writes import SavedWrites
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.tombstones.stored_form import to_stored
 from cacheservice.node.tombstones.tombstones import TOMBSTONE_MS
 from cacheservice.persistence.assembly import part_rows
 from cacheservice.persistence.blocks import (
@@ -622,7 +623,10 @@ async def capture(
         yield block
     range_tombstones = list(shard.range_tombstones)
     async for block in _deletions(
-        scheduler, RANGE_TOMBSTONES, range_tombstones, partial(map, range_tombstone_row)
+        scheduler,
+        RANGE_TOMBSTONES,
+        range_tombstones,
+        lambda some: map(range_tombstone_row, map(to_stored, some)),
     ):
         yield block
 

@@ -192,7 +192,6 @@ def test_the_files_of_a_crashed_node_keep_tenants_removed(tmp_path, baseline, is
         cluster.running[0].snapshot()
         for tenant in range(300):
             cache.invalidate_tenant(tenant)
-        cache.set("order:last", b"v")
         cluster.running[0].kill()
     with (
         node_of(baseline if is_rolled_back else None) as cluster,

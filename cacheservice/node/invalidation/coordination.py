@@ -62,6 +62,7 @@ from cacheservice.node.observer import ClusterObserver, RecallBarrier
 from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import CALLER
+from cacheservice.node.tombstones.stored_form import has_short_form
 from cacheservice.node.tombstones.tombstones import (
     FLUSHED_KINDS,
     OPT_IN_KINDS,
@@ -472,6 +473,7 @@ class Invalidations:
         is_open = self._clock.now_ms() < announcement.open_until
         is_complete = is_open and self._has_reached_all(announcement, remote)
         await self._sweeper.publish([sweep], publish_at - self._clock.now_ms())
+        durable = self._with_swept_keys(durable, tombstones, deadline - self._clock.now_ms())
         applied = {self._node_id: await self._applied(Counter(sweep.removed), tombstones, durable), **remote}
         if any(each.is_unsaved for each in applied.values()):
             saved = {node_id for node_id, each in applied.items() if not each.is_unsaved}
@@ -689,6 +691,7 @@ class Invalidations:
         removed: Counter[str] = Counter()
         for sweep in sweeps:
             removed.update(sweep.removed)
+        durable = self._with_swept_keys(durable, tombstones, MAX_SYNC_MS)
         applied = await self._applied(removed, tombstones, durable)
         return applied._replace(term=self._ownership.term, is_relaying=self.sender.has_backlog)
 
@@ -739,6 +742,14 @@ class Invalidations:
     def _add(self, tombstones: list[RangeTombstone]) -> list[RangeTombstone]:
         """Records range tombstones, and returns the new ones."""
         return [each for each in tombstones if self._shard.add_range_tombstone(each)]
+
+    def _with_swept_keys(
+        self, durable: Deferred[str] | None, tombstones: Sequence[RangeTombstone], timeout_ms: int
+    ) -> Deferred[str] | None:
+        """Extends a wait for the disk to what a sweep has recorded since; see stored_form.py."""
+        if durable is None or not any(map(has_short_form, tombstones)):
+            return durable
+        return self._shard.disk.wait_for_range_tombstones(tombstones, max(1, timeout_ms))
 
     async def _applied(
         self, removed: Counter[str], tombstones: Sequence[RangeTombstone], durable: Deferred[str] | None

@@ -20,6 +20,7 @@ from cacheservice.node.invalidation.sweeps import Sweeps
 from cacheservice.node.invalidation.swept_keys import SweptKeys
 from cacheservice.node.memory.budgets import Budgets, text_bytes
 from cacheservice.node.shard.shard import Shard
+from cacheservice.node.tombstones.stored_form import has_short_form
 from cacheservice.node.tombstones.tombstones import RangeTombstone
 from cacheservice.node.tombstones.unswept import Sweep
 
@@ -84,6 +85,8 @@ class Sweeper:
             for sweep in unfinished:
                 account = self._accounts[sweep] = self._shard.account()
                 self._budget.charge(account, _size_of(sweep))
+                for tombstone in filter(has_short_form, sweep.tombstones):
+                    self._shard.disk.invalidated(tombstone)
 
     async def _run(self, sweep: Sweep) -> None:
         await self._sweeps.remove(sweep.tombstones)

@@ -2,7 +2,8 @@
 
 It is a tag that no entry has: the start of a filter, the true kind, the prefix and the tenant's mark. A node
 without an index of tenants can hold any number of those, and applies none. It needs none after a rollback,
-because a sweep records each of the tenant's keys on the disk, as an eviction does.
+because the sweep records each key on the disk before the removal is confirmed. Where that is not so, in a
+restore or for a sweep that outlasts its caller, the logs get the whole range tombstone.
 """
 
 from __future__ import annotations

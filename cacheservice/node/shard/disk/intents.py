@@ -15,7 +15,7 @@ from mypy_extensions import i64
 from xxhash import xxh3_64_digest
 
 from cacheservice.node.namespaces import JournalMode, Namespaces
-from cacheservice.node.tombstones.stored_form import from_stored, to_stored
+from cacheservice.node.tombstones.stored_form import from_stored
 from cacheservice.node.tombstones.tombstones import RangeKind, RangeTombstone
 
 _EMPTY: Final = 0
@@ -63,7 +63,6 @@ class ChangeSet:
     def add_range_tombstone(self, tombstone: RangeTombstone) -> None:
         """Appends a range tombstone. If there is no room for it, every key counts as changed."""
         self._use()
-        tombstone = to_stored(tombstone)
         pattern = tombstone.pattern.encode()
         record = _RANGE_TOMBSTONE.pack(tombstone.kind, tombstone.version, len(pattern)) + pattern
         start = self._header[1]

@@ -228,11 +228,11 @@ class Journal:
         if any(self._pending.has(key) for key in keys):
             self._pending.is_atomic = True
 
-    def invalidated(self, tombstone: RangeTombstone) -> None:
-        """Records an invalidation, if it may concern a namespace with a journal."""
+    def invalidated(self, tombstone: RangeTombstone, stored: RangeTombstone | None = None) -> None:
+        """Records an invalidation, or its `stored` form, if it may concern a namespace with a journal."""
         mode = self._mode_of(tombstone)
         if mode:
-            self._pending.range_tombstones.append(tombstone)
+            self._pending.range_tombstones.append(stored or tombstone)
             self._account(mode, 0)
 
     def _mode_of(self, tombstone: RangeTombstone) -> JournalMode:
