@@ -499,6 +499,56 @@ def test_text_is_not_rounded_for_a_comparison(
 
 
 @pytest.mark.parametrize(
+    ("setup", "source"),
+    [
+        ("", "'@p.parquet'"),
+        ("", "read_csv('@p.csv', all_varchar = true)"),
+        ("", "READ_PARQUET /* ) */ (['@p.parquet']) AS p(price)"),
+        ("", "read_json_auto('@p.json')"),
+        ("", "(SELECT price, filename FROM read_parquet('@*.parquet'))"),
+        ("", "(SELECT content AS price FROM read_text('@p.txt'))"),
+        ("", "(FROM t WHERE EXISTS (FROM glob('@*')))"),
+        ("CREATE VIEW v AS FROM read_json('@p.json');", "v"),
+        ("CREATE VIEW v AS FROM '@p.parquet'; CREATE VIEW w AS FROM v;", "w"),
+        ("CREATE TEMP VIEW v AS FROM read_json('@p.json');", "v"),
+        ("CREATE MACRO m(f) AS TABLE FROM read_json(f);", "m('@p.json')"),
+        ("", "query_table('@p.json')"),
+    ],
+)
+def test_no_reader_lets_text_be_rounded(cache: SyncClient, tmp_path: Path, setup: str, source: str) -> None:
+    tables = {"t": cache.table(stored(cache, b'{"price": "19.99"}'))}
+
+    def rows(query: str) -> list[Any]:
+        return cache.sql(f"{setup} {query}".replace("@", f"{tmp_path}/"), tables=tables).rows()
+
+    (tmp_path / "p.txt").write_text("19.99")
+    for suffix in ("csv", "json", "parquet"):
+        cache.sql(f"COPY (SELECT '19.99' AS price) TO '{tmp_path}/p.{suffix}'")
+    query = f"SELECT price FROM {source} WHERE"
+    for refused in (f"{query} price = 20", f"PIVOT ({query} price = 20) ON price"):
+        with pytest.raises(InvalidArgument, match="would be rounded"):
+            rows(refused)
+    assert rows(f"{query} price::DOUBLE < 20 AND price = '19.99' AND length(price) = 5") == [("19.99",)]
+    if "TEMP" not in setup and "MACRO" not in setup and "query" not in source:
+        assert rows(f"{query} price::INTEGER = 20") == [("19.99",)]
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT max(p.price) FROM '@p.csv'",
+        "SELECT max(q.price) FROM range(1), \"@p.json\" q WHERE '@p.csv' IS DISTINCT FROM '@p.json'",
+        "CREATE TABLE c AS FROM read_csv('@p.csv', header = true); SELECT max(price) FROM c",
+        "SELECT max(price) FROM read_json_auto(['@p.json'])",
+    ],
+)
+def test_a_file_gets_the_types_of_all_its_rows(cache: SyncClient, tmp_path: Path, query: str) -> None:
+    (tmp_path / "p.csv").write_text("price\n" + "1\n" * 30_000 + "19.99\n")
+    (tmp_path / "p.json").write_text('{"price":1}\n' * 30_000 + '{"price":19.99}\n')
+    assert cache.sql(query.replace("@", f"{tmp_path}/")).rows() == [(19.99,)]
+
+
+@pytest.mark.parametrize(
     "query",
     [
         "FROM t WHERE price::DOUBLE < 20 AND price = '19.99' AND amount = '20'",

@@ -15,6 +15,7 @@ import pyarrow as pa
 from duckdb._sources import ArrowScanSource
 
 from cacheservice.client.sql.fetching import Fetch, all_rows
+from cacheservice.client.sql.files import with_whole_samples
 from cacheservice.client.sql.rounding import Parameters, refuse_rounding
 from cacheservice.client.sql.source import Reading, Report
 from cacheservice.client.sql.table import Table
@@ -137,6 +138,7 @@ class QueryEngine:
             reading.stop()
 
     def _checked(self, statement: str, parameters: Parameters, tables: Mapping[str, object]) -> str:
+        statement = with_whole_samples(self._database, statement, self._tables)
         refuse_rounding(self._database, statement, parameters, tables, self._definitions)
         if {"view", "macro", "function"} & set(map(str.lower, _identifiers(statement))):
             self._definitions.append(statement)

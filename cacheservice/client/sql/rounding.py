@@ -2,6 +2,9 @@
 
 DuckDB converts text and JSON to the type of the number beside it, and has no setting against that. Such a
 cast shows in the statement's plan, as one that the statement does not spell out.
+
+DuckDB serializes no plan that reads a stream or a file, so empty tables stand in for them. Where that fails,
+as within a macro, only EXPLAIN is left, which has no types: then every such cast is refused.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from typing import Any, Final
 
 import duckdb
 
+from cacheservice.client.sql.tokens import FILE, groups, quoted, tokens
 from cacheservice.errors import InvalidArgument
 
 Parameters = Sequence[Any] | Mapping[str, Any]
@@ -22,7 +26,16 @@ Parameters = Sequence[Any] | Mapping[str, Any]
 _ROUNDS: Final = re.compile(r"U?(INTEGER|(TINY|SMALL|BIG|HUGE)INT)|DECIMAL|BIGNUM")
 _CAST: Final = re.compile(rb"::|(try_)?cast\b", re.IGNORECASE)
 _PARAMETER: Final = re.compile(rb"\?(\d*)|\$(\w+)")
-_FILE: Final = re.compile(rb"""(['"])([^'"]+\.(?:[ct]sv|parquet|(?:nd)?jsonl?)(?:\.gz|\.zst)?)\1""")
+_READS: Final = re.compile(r"\bread_\w+\s*\(", re.IGNORECASE)
+_QUERY: Final = re.compile(rb"\(\s*(select|from|with)\b", re.IGNORECASE)
+_EXPLAINED_CAST: Final = re.compile(rf"(CAST\((-?[\d.]+|NULL|'-?\d+'))? AS (?:{_ROUNDS.pattern})[()]")
+_READERS: Final = """
+SELECT DISTINCT function_name FROM duckdb_functions()
+WHERE function_type = 'table' AND function_name NOT IN ('query', 'query_table')
+"""
+"""Those two can hold comparisons, which a table in their place would hide."""
+_VIEWS: Final = "SELECT view_name, sql FROM duckdb_views() WHERE NOT (internal OR temporary)"
+_ADVICE: Final = 'so that "19.99" equals 20'
 
 
 def refuse_rounding(
@@ -37,41 +50,102 @@ def refuse_rounding(
     `tables` are the registered ones, and `definitions` the statements that have created views and macros.
     """
     with ExitStack() as stack, suppress(duckdb.Error):
-        statement = _with_literals(statement, parameters)
-        # DuckDB serializes no plan that reads a stream or a file, so empty tables stand in for them.
         for name, table in tables.items():
             stack.callback(database.register, name, table)
-            _stand_in(database, name)
-        for name in {found[2].decode() for found in _tokens(statement, _FILE)} - tables.keys():
-            with suppress(duckdb.Error):
-                _stand_in(database, name)
-                stack.callback(database.unregister, name)
-        [(plan,)] = database.execute("SELECT json_serialize_plan(?)", [statement]).fetchall()
-        texts = [each.encode() for each in (statement, *definitions)]
-        for cast in _nodes(json.loads(plan)):
-            if _rounds_text(cast) and not _is_spelt_out(cast, texts):
-                name = cast["children"][0].get("alias") or "text"
-                raise InvalidArgument(
-                    f"{name} is text or JSON, which would be rounded to {cast['return_type']['id']}, so that"
-                    ' "19.99" equals 20: cast it, as in price::DOUBLE = 20, or compare it with text'
+            database.register(name, database.sql(_empty(database, quoted(name))))
+        _check(database, _with_literals(statement, parameters), definitions)
+
+
+def _check(database: duckdb.DuckDBPyConnection, statement: str, definitions: Sequence[str]) -> None:
+    texts, text = [statement, *definitions], statement.encode()
+    plan = {} if _READS.search(statement) else _plan(database, statement)  # Each plan reads the files.
+    if has_files := not plan or _reads_files(plan):
+        with ExitStack() as stack:
+            texts += _replace_views(database, statement, stack)
+            texts.append(_without_files(database, statement, stack))
+            plan = _plan(database, texts[-1])
+    if "MULTI" in plan.get("error_message", ""):  # A PIVOT, whose columns depend on its rows.
+        for group in groups(statement):
+            if _QUERY.match(text, group.opening):
+                _check(database, text[group.opening + 1 : group.end - 1].decode(), definitions)
+    elif has_files and plan["error"]:
+        _refuse_any_cast(database, statement)
+    encoded = [each.encode() for each in texts]
+    for cast in _nodes(plan):
+        if _rounds_text(cast) and not _is_spelt_out(cast, encoded):
+            name = cast["children"][0].get("alias") or "text"
+            raise InvalidArgument(
+                f"{name} is text or JSON, which would be rounded to {cast['return_type']['id']}, {_ADVICE}:"
+                " cast it, as in price::DOUBLE = 20, or compare it with text"
+            )
+
+
+def _plan(database: duckdb.DuckDBPyConnection, statement: str) -> dict[str, Any]:
+    [(text,)] = database.execute("SELECT json_serialize_plan(?)", [statement]).fetchall()
+    return dict(json.loads(text))
+
+
+def _reads_files(plan: dict[str, Any]) -> bool:
+    """Whether the statement is valid, and yet has no plan. DuckDB has no error code for that."""
+    return "serializ" in plan.get("error_message", "").lower()
+
+
+def _replace_views(database: duckdb.DuckDBPyConnection, statement: str, stack: ExitStack) -> list[str]:
+    """Hides each view behind a temporary one that reads no files. Returns their definitions."""
+    definitions, views = [], database.execute(_VIEWS).fetchall()
+    for name, sql in views if any(name.lower() in statement.lower() for name, _ in views) else ():
+        with suppress(duckdb.Error):
+            if sql.startswith((f"CREATE VIEW {name} ", f"CREATE VIEW {quoted(name)} ")):
+                definitions.append(
+                    "CREATE TEMP" + _without_files(database, sql, stack).removeprefix("CREATE")
                 )
+                database.execute(definitions[-1])
+                stack.callback(database.execute, f"DROP VIEW temp.{quoted(name)}")
+    return definitions
 
 
-def _stand_in(database: duckdb.DuckDBPyConnection, name: str) -> None:
-    real = database.sql(f"FROM {_quoted(name)}")
-    columns = (
-        f"NULL::{kind} AS {_quoted(each)}" for each, kind in zip(real.columns, real.types, strict=True)
-    )
-    database.register(name, database.sql(f"SELECT {', '.join(columns)}"))
+def _without_files(database: duckdb.DuckDBPyConnection, statement: str, stack: ExitStack) -> str:
+    """Returns the statement with empty tables for its calls of readers, and registers some for its files."""
+    readers = {name for (name,) in database.execute(_READERS).fetchall()}
+    text, parts, done = statement.encode(), [], 0
+    for word, start, _, end in groups(statement):
+        if word in readers and start >= done:
+            call = text[start:end].decode()
+            with suppress(duckdb.Error):  # Its arguments may be columns.
+                if word.startswith("read_") or _reads_files(_plan(database, f"FROM {call}")):
+                    empty = _empty(database, call, has_filename="filename" in statement.lower())
+                    parts += [text[done:start].decode(), f"({empty})"]
+                    done = end
+    statement = "".join([*parts, text[done:].decode()])
+    for name in {found[2].decode() for found in tokens(statement, FILE)}:
+        with suppress(duckdb.Error):
+            if _reads_files(_plan(database, f"FROM {quoted(name)}")):
+                database.register(name, database.sql(_empty(database, quoted(name))))
+                stack.callback(database.unregister, name)
+    return statement
 
 
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+def _empty(database: duckdb.DuckDBPyConnection, source: str, *, has_filename: bool = False) -> str:
+    """Returns a query with the columns of a source. Readers have the column filename only on request."""
+    real = database.sql(f"FROM {source}")
+    types = dict(zip(real.columns, map(str, real.types), strict=True))
+    if has_filename:
+        types.setdefault("filename", "VARCHAR")
+    return "SELECT " + ", ".join(f"NULL::{kind} AS {quoted(name)}" for name, kind in types.items())
 
 
-def _tokens(statement: str, pattern: re.Pattern[bytes]) -> Iterator[re.Match[bytes]]:
-    text = statement.encode()
-    return filter(None, (pattern.match(text, position) for position, _ in duckdb.tokenize(statement)))
+def _refuse_any_cast(database: duckdb.DuckDBPyConnection, statement: str) -> None:
+    [(output,)] = database.execute("SELECT current_setting('explain_output')").fetchall()
+    database.execute("SET explain_output = 'all'")
+    try:
+        (_, plan), *_ = database.execute(f"EXPLAIN (FORMAT json) {statement}").fetchall()
+    finally:
+        database.execute("SET explain_output = ?", [output])
+    if not all(of_number for of_number, *_ in _EXPLAINED_CAST.findall(plan)):
+        raise InvalidArgument(
+            "the query converts something to an integer or a decimal, and its source hides whether that is"
+            f" text, which would be rounded, {_ADVICE}: copy the rows first, with CREATE TABLE t AS FROM ..."
+        )
 
 
 def _with_literals(statement: str, parameters: Parameters) -> str:
@@ -79,7 +153,7 @@ def _with_literals(statement: str, parameters: Parameters) -> str:
     given = parameters.items() if isinstance(parameters, Mapping) else enumerate(parameters, 1)
     values = {str(name).lower(): value for name, value in given}
     text, parts, end, numbers = statement.encode(), [], 0, count(1)
-    for found in _tokens(statement, _PARAMETER):
+    for found in tokens(statement, _PARAMETER):
         name = (found[1] or found[2] or b"").decode().lower() or str(next(numbers))
         parts += [text[end : found.start()].decode(), f"({duckdb.ConstantExpression(values.get(name))})"]
         end = found.end()
@@ -97,8 +171,10 @@ def _nodes(plan: object) -> Iterator[dict[str, Any]]:
 
 
 def _rounds_text(node: dict[str, Any]) -> bool:
+    if node.get("type") != "OPERATOR_CAST":
+        return False
     target = node.get("return_type", {}).get("id", "")  # The query of a new view has no types yet.
-    if node.get("type") != "OPERATOR_CAST" or not _ROUNDS.fullmatch(target):
+    if not _ROUNDS.fullmatch(target):
         return False
     source = node["children"][0]
     if source["type"] == "VALUE_CONSTANT":  # As in id = '5'.
