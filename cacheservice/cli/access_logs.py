@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json as jsonlib
 import os
 import sys
 import time
@@ -63,7 +62,6 @@ _SHOWN_ERRORS = 5
 _SHOWN_NAMESPACES = 10
 
 _WARM_TIMEOUT_SECONDS = 5.0
-_MAX_HOT_KEYS_BYTES = 1 << 24
 _COUNTERS_PER_KEY = 10
 """Space-Saving counters per key to warm. Counts are approximate if the log has more keys than counters."""
 
@@ -185,7 +183,7 @@ def warm(
         Path,
         typer.Option(
             "--from",
-            help="An access log, or the output of `cacheservice hotkeys --json`.",
+            help="An access log, or keys as hotkeys --json, scan, redis-cli, psql, mysql or jq print them.",
             exists=True,
             dir_okay=False,
             readable=True,
@@ -224,9 +222,7 @@ def warm(
     targets = split_targets(target)
     function = _import_loader(loader)
     try:
-        keys = _hot_keys(source, limit) or _most_read(
-            read_trace(source, None, trace_format, is_key_list=True), limit
-        )
+        keys = _most_read(read_trace(source, None, trace_format, is_key_list=True), limit)
     except ValueError as error:
         fail(str(error))
     if not keys:
@@ -287,25 +283,18 @@ def _import_loader(name: str) -> Callable[[str], Any]:
     return function
 
 
-def _hot_keys(path: Path, limit: int) -> list[str]:
-    """Returns the keys in a file from `hotkeys --json`; an empty list for any other file."""
-    if not path.is_file():
-        return []  # A log that comes through a pipe can only be read once.
-    with path.open("rb") as file:
-        text = file.read(_MAX_HOT_KEYS_BYTES)
-    try:
-        return [hot["key"] for hot in jsonlib.loads(text)["keys"]][:limit]
-    except KeyError, TypeError, ValueError:
-        return []
-
-
 def _most_read(requests: Iterable[Request], limit: int) -> list[str]:
-    """Returns the keys with the most reads, the most read first."""
-    counts = SpaceSaving(_COUNTERS_PER_KEY * limit)
+    """Returns the keys with the most reads, the most read first. A list without repeats keeps its order."""
+    counts, first = SpaceSaving(_COUNTERS_PER_KEY * limit), dict[str, None]()
     for request in requests:
         if request.op == "get":
             counts.add(request.key)
-    return [key for key, _ in nlargest(limit, counts.certain(), key=lambda item: item[1])]
+            if len(first) < limit:
+                first[request.key] = None
+    repeated = [
+        key for key, count in nlargest(limit, counts.certain(), key=lambda item: item[1]) if count > 1
+    ]
+    return list(dict.fromkeys([*repeated, *first]))[:limit]
 
 
 def _print_warmed(done: Warmed, seconds: float, as_json: bool) -> None:

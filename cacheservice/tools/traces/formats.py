@@ -16,7 +16,8 @@ from typing import Any, BinaryIO, Final
 
 import zstandard
 
-from cacheservice.tools.traces.keys import KEYS
+from cacheservice.tools.traces.keys import KEYS, is_log
+from cacheservice.tools.traces.lists import LIST, PRINTED
 from cacheservice.tools.traces.memcached import MEMCACHED
 from cacheservice.tools.traces.redis import REDIS
 from cacheservice.tools.traces.request import (
@@ -32,7 +33,7 @@ from cacheservice.tools.traces.research import ARC, CACHELIB, LIRS, ORACLE_GENER
 from cacheservice.util.text_files import NotText, decode_text
 
 FORMATS: Final = {
-    each.name: each for each in (KEYS, REDIS, MEMCACHED, ORACLE_GENERAL, TWITTER, CACHELIB, LIRS, ARC)
+    each.name: each for each in (KEYS, REDIS, MEMCACHED, ORACLE_GENERAL, TWITTER, CACHELIB, LIRS, ARC, LIST)
 }
 
 _MAX_KINDS: Final = 100
@@ -65,14 +66,15 @@ def read_trace(
     malformed line, or a corrupt or truncated file.
 
     Unsupported commands that could affect the result are counted in `ignored`, and logged as a warning, as
-    are signs that the log is misread. With `is_key_list`, keys need not repeat, but must surely be whole.
+    are signs that the log is misread. With `is_key_list`, keys need not repeat, but must surely be whole,
+    and it may also be what a tool has printed; see lists.py.
     """
     ignored = Counter() if ignored is None else ignored
     try:
         with open_log(path) as (head, content):
             if len(head) < _HEAD_BYTES and not head.strip():
                 return
-            form = detect_format(path, head) if name is None else FORMATS[name]
+            form = FORMATS[name] if name else (_detect_list if is_key_list else detect_format)(path, head)
             _check_beginning(path, head, form, is_key_list)
             found = form.read(head, content)
             requests = _requests(found if follows_ttls else map(_without_ttl_changes, found), ignored)
@@ -81,6 +83,8 @@ def read_trace(
     except NotText, UnicodeDecodeError:
         raise ValueError(f"{path} cannot be read: {NotText()}") from None
     except MalformedRecord as error:
+        if form is PRINTED:
+            raise ValueError(f"{path}, {error}: {error.cause}") from None
         raise ValueError(
             f"{path}, {error} is not of the format {form.name}: {error.cause or form.form}"
         ) from None
@@ -94,12 +98,13 @@ def read_trace(
 def _check_beginning(path: Path, head: bytes, form: LogFormat, needs_whole_keys: bool) -> None:
     if form is not ORACLE_GENERAL:
         _check_is_text(head)
-    if form is KEYS:
+    if form in (KEYS, PRINTED):
         _refuse_web_log(path, head)
     for doubt in form.doubts(head):
         if doubt.changes_keys and needs_whole_keys:
             raise ValueError(f"{path}: {doubt.text}")
-        _log.warning("warning: %s: %s", path, doubt.text)
+        if needs_whole_keys or not doubt.is_slight:
+            _log.warning("warning: %s: %s", path, doubt.text)
 
 
 def _check_is_text(head: bytes) -> None:
@@ -167,6 +172,14 @@ def detect_format(path: Path, head: bytes) -> LogFormat:
     except NotText as error:
         where, advice = "", f"If it is meant as text, {error}. Otherwise"
     raise ValueError(f"{path}{where} {description}. {advice} --format names the right one: {known}")
+
+
+def _detect_list(path: Path, head: bytes) -> LogFormat:
+    """Like `detect_format`, but what is not surely an access log is a list of keys."""
+    if PRINTED.matches(head):
+        return PRINTED
+    is_other_log = any(each.matches(head) for each in FORMATS.values() if each is not KEYS)
+    return detect_format(path, head) if is_other_log or is_log(head) else PRINTED
 
 
 def _first_mismatch(head: bytes) -> str:

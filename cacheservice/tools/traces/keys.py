@@ -9,7 +9,16 @@ from typing import Final
 from cacheservice.limits import MAX_TTL_SECONDS
 from cacheservice.tools.traces.request import Doubt, Ignored, LogFormat, Request, quote_line
 from cacheservice.tools.traces.research import has_research_columns
-from cacheservice.tools.traces.tables import Row, Table, by_rows, first_rows, malformed, table_of
+from cacheservice.tools.traces.tables import (
+    DELIMITERS,
+    Row,
+    Table,
+    by_rows,
+    cells_of,
+    first_rows,
+    malformed,
+    table_of,
+)
 
 MAX_SIZE = 1 << 30
 """Maximum size of a value in bytes."""
@@ -54,6 +63,21 @@ def _fits(row: Row) -> bool:
     return True
 
 
+def has_columns(line: str) -> bool:
+    """Whether the line can be read as a key with a size, a time to live or an operation."""
+    rows = (cells_of(line, delimiter) for delimiter in DELIMITERS if delimiter in line)
+    return any(len(row) > 1 and _fits(row) for row in rows)
+
+
+def is_log(head: bytes) -> bool:
+    """Whether the text is no mere list of keys: it names columns or operations, or repeats rows."""
+    table = _layout(head)
+    if table.names:
+        return len(table.names) > 1 or table.skipped > 1
+    rows = [tuple(row) for row in first_rows(table, head) if len(row) > 1 and _fits(row)]
+    return any(any(row[3:]) for row in rows) or len(set(rows)) < len(rows)
+
+
 def _layout(head: bytes) -> Table:
     return table_of(head, _fits)
 
@@ -94,12 +118,14 @@ def _doubts(head: bytes) -> Iterator[Doubt]:
     rows = [] if table.names else first_rows(table, head)
     if b"\x1b[" in head:
         yield Doubt("it has a terminal's colour codes, which become part of the keys", changes_keys=True)
+    if table.delimiter == "\t" and re.search(rb"(?m)^[^\t\n]*\\[\\tn0]", head):
+        yield Doubt("its backslashes may be escapes: use mysql --raw, or save it as CSV", changes_keys=True)
     if not (keys := [row[0] for row in rows]):
         return
-    example, has_columns = quote_line(keys[0]), any(len(row) > 1 for row in rows)
-    if all(map(_TIME.fullmatch, keys)) or (has_columns and _are_ascending_numbers(keys)):
+    example, is_table = quote_line(keys[0]), any(len(row) > 1 for row in rows)
+    if all(map(_TIME.fullmatch, keys)) or (is_table and _are_ascending_numbers(keys)):
         yield Doubt(f"the keys look like times, such as {example}: {_NAME_COLUMNS} time,key,size")
-    elif all(map(_WHOLE_LINE.search, keys)) and not has_columns:
+    elif all(map(_WHOLE_LINE.search, keys)) and not is_table:
         yield Doubt(
             f"the keys look like whole lines, such as {example}: separate the columns by commas, and"
             f" {_NAME_COLUMNS} key,size, or only key"
@@ -108,6 +134,9 @@ def _doubts(head: bytes) -> Iterator[Doubt]:
         line = quote_line(";".join(next(row for row in rows if len(row) > 1)))
         advice = f"{_NAME_COLUMNS} key;size, or only key"
         yield Doubt(f"the semicolon in {line} may end the key, or be part of it: {advice}", changes_keys=True)
+    elif is_table and not any(row[3:] for row in rows):
+        advice = f"{_NAME_COLUMNS} key,size, or only key"
+        yield Doubt(f"keys are taken to end at the first {table.delimiter!r}: {advice}", is_slight=True)
 
 
 def _requests(table: Table, rows: Iterator[Row]) -> Iterator[Request | Ignored]:

@@ -6,12 +6,14 @@ import io
 import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import compress, count
+from itertools import compress, count, repeat
 from typing import BinaryIO, NamedTuple
 
 from cacheservice.util.text_files import ENCODING
 
 _SHOWN_CHARACTERS = 100
+_MARK = "\ufeff"
+"""Files that were joined each begin with a byte order mark."""
 
 
 class Request(NamedTuple):
@@ -44,6 +46,8 @@ class Doubt(NamedTuple):
     text: str
     changes_keys: bool = False
     """Whether the keys that are read may differ from the real ones."""
+    is_slight: bool = False
+    """Whether it is worth a warning only where keys must be whole."""
 
 
 Reader = Callable[[bytes, BinaryIO], Iterator[Request | Ignored]]
@@ -80,7 +84,7 @@ def quote_line(line: str) -> str:
 
 
 def split_lines(head: bytes) -> list[str]:
-    return re.split(r"\r\n?|\n", head.decode(ENCODING, "replace"))
+    return re.split(r"\r\n?|\n", head.decode(ENCODING, "replace").replace(f"\n{_MARK}", "\n"))
 
 
 def lines_of(head: bytes) -> list[str]:
@@ -116,7 +120,8 @@ def by_lines(read: Callable[[Iterator[str]], Iterator[Request | Ignored]]) -> Re
         with io.TextIOWrapper(file, ENCODING) as text:
             try:
                 # `compress` takes a number for each line, which counts them faster than `enumerate`.
-                yield from read(filter(str.strip, compress(text, numbers)))
+                lines = map(str.removeprefix, compress(text, numbers), repeat(_MARK))
+                yield from read(filter(str.strip, lines))
             except MalformedRecord as error:
                 where = f"line {next(numbers) - 1}: {quote_line(str(error))}"
                 raise MalformedRecord(where, error.cause) from None

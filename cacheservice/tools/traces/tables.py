@@ -12,7 +12,7 @@ from cacheservice.tools.traces.request import Ignored, MalformedRecord, Reader, 
 
 Row = list[str]
 
-_DELIMITERS: Final = ",;\t"
+DELIMITERS: Final = ",;\t"
 _MAX_TITLE_LINES: Final = 10
 _SYNONYMS: Final = {"keys": "key", "cache_key": "key", "operation": "op", "time_to_live": "ttl"}
 _MARKUP: Final = re.compile(r"(sep=.|```\w*)\s*$")
@@ -32,7 +32,7 @@ class Table(NamedTuple):
     def rows(self, lines: Iterable[str]) -> Iterator[Row]:
         """Yields the rows below the header, except empty ones. Raises csv.Error."""
         lines = iter(lines)
-        header = [_cells(line, self.delimiter) for line in islice(lines, self.skipped)][-1:]
+        header = [cells_of(line, self.delimiter) for line in islice(lines, self.skipped)][-1:]
         lines = filterfalse(_MARKUP.match, lines)
         for row in csv.reader(lines, delimiter=self.delimiter, skipinitialspace=True, strict=True):
             if any(row) and row not in header:  # Files that were joined repeat it.
@@ -46,18 +46,18 @@ def table_of(head: bytes, fits: Callable[[Row], bool] = lambda _: False) -> Tabl
     """
     lines = lines_of(head)
     for number, line in enumerate(lines[: _MAX_TITLE_LINES + 1]):
-        delimiter = max(_DELIMITERS, key=line.count)
-        names = tuple(map(_name, _cells(line.rstrip(delimiter), delimiter)))
+        delimiter = max(DELIMITERS, key=line.count)
+        names = tuple(map(column_name, cells_of(line.rstrip(delimiter), delimiter)))
         # Alone in its line, and below what may be keys, `key` is one of them.
         is_apart = len(names) > 1 or all(" " in title or _MARKUP.match(title) for title in lines[:number])
         if "key" in names and is_apart and not any(map(_VALUE.fullmatch, names)):
             return Table(delimiter, names, number + 1)
 
     def fitting(delimiter: str) -> int:
-        rows = (_cells(line, delimiter) for line in lines if delimiter in line)
+        rows = (cells_of(line, delimiter) for line in lines if delimiter in line)
         return sum(len(row) > 1 and fits(row) for row in rows)
 
-    return Table(max(_DELIMITERS, key=fitting))
+    return Table(max(DELIMITERS, key=fitting))
 
 
 def first_rows(table: Table, head: bytes) -> list[Row]:
@@ -86,13 +86,13 @@ def malformed(table: Table, row: Sequence[str], cause: str = "") -> MalformedRec
     return MalformedRecord(table.delimiter.join(row), cause)
 
 
-def _cells(line: str, delimiter: str) -> Row:
+def cells_of(line: str, delimiter: str) -> Row:
     try:
         return next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))
     except csv.Error:
         return []
 
 
-def _name(cell: str) -> str:
+def column_name(cell: str) -> str:
     name = re.sub(r"[\s-]+", "_", cell.strip("# \t").lower())
     return _SYNONYMS.get(name, name)

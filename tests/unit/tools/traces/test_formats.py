@@ -98,7 +98,7 @@ def write(path: Path, content: str | bytes) -> Path:
 
 
 def test_every_format_is_tested() -> None:
-    assert LOGS.keys() == FORMATS.keys()
+    assert LOGS.keys() == FORMATS.keys() - {"list"}  # test_lists.py has that.
 
 
 @pytest.mark.parametrize("name", LOGS)

@@ -74,27 +74,6 @@ def test_another_encoding_is_refused(tmp_path: Path, encoding: str, name: str | 
 
 
 @pytest.mark.parametrize(
-    ("text", "keys"),
-    [
-        ("user:1;lang=de\nuser:2\n", ["user:1;lang=de", "user:2"]),
-        ("a;1,10\nb;2,10\n", ["a;1", "b;2"]),
-        ('"geo:52,13",10\n"a ""b""",10\n', ["geo:52,13", 'a "b"']),
-        ("key\ngeo:52;13\n", ["geo:52;13"]),
-        ("key;size\ngeo:52;13\n", ["geo:52"]),
-        ("a\nkey\nb\n", ["a", "key", "b"]),
-        ("a,1\nkey,2\n", ["a", "key"]),
-    ],
-)
-def test_keys_stay_whole(tmp_path: Path, text: str, keys: list[str]) -> None:
-    assert [each.key for each in read_trace(saved(tmp_path, text), is_key_list=True)] == keys
-
-
-def test_a_list_whose_keys_may_be_cut_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="the semicolon in 'geo:52;13' may end the key"):
-        list(read_trace(saved(tmp_path, "geo:52;13\n"), is_key_list=True))
-
-
-@pytest.mark.parametrize(
     ("line", "words"),
     [
         ("user:{n}", "no key repeats"),
