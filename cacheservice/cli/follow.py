@@ -32,6 +32,7 @@ from cacheservice.tools.follow.problems import Problem, describe, pattern_proble
 from cacheservice.tools.follow.sample import sample_entries
 from cacheservice.tools.follow.source import Source
 from cacheservice.tools.follow.status import Status, serve_status
+from cacheservice.tools.follow.tenant_keys import KeyWatch, TenantKeys
 from cacheservice.util.address import split_address
 from cacheservice.util.text_files import decode_text
 from cacheservice.util.units import normalize_size
@@ -101,17 +102,20 @@ def follow(
     """
     source, status = _source(url, max_lag, publication, max_wal), Status()
     config = Config(_read_mapping(mapping, source.default_schema), max_lag, repeat_after=repeat_after)
-    patterns = list(pattern_problems(config.tables))
+    count_of_tables, patterns = len(config.tables), list(pattern_problems(config.tables))
     with (
         as_service(FOLLOWER_NAMESPACE),
         closing(Invalidator(open_client(split_targets(target)), status)) as cache,
+        closing(KeyWatch(open_client(split_targets(target)))) as watch,
     ):
-        follower = Follower(source, config, cache, status)
+        follower = Follower(source, config, cache, status, watch)
         if check:
             try:
                 problems = [*patterns, *follower.check()]
                 if all(each.is_note for each in problems):
-                    problems += _sample(target, source.column_kinds(config.tables))
+                    kinds = source.column_kinds(config.tables)
+                    count_of_tables = len(kinds)
+                    problems += _sample(target, kinds)
             except follower.failures as error:
                 fail(describe(error))
         else:
@@ -125,13 +129,13 @@ def follow(
         print(problem, flush=True)
     if count := sum(not each.is_note for each in problems):
         fail(f"found {pluralize(count, 'problem')}; further steps may follow, so check again")
-    print(f"ready to follow {pluralize(len(config.tables), 'table')}")
+    print(f"ready to follow {pluralize(count_of_tables, 'table')}")
 
 
 def _sample(target: str, tables: Kinds) -> list[Problem]:
     async def sample() -> list[Problem]:
         async with open_client(split_targets(target)) as cache:
-            return await sample_entries(cache, tables)
+            return await sample_entries(cache, tables) + await TenantKeys(cache).check(tables)
 
     return run(sample())
 

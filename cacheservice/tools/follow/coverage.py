@@ -21,7 +21,10 @@ _SHORTENED: Final[Shape] = (key_filters.Field(("shortened",), (), ""),)
 
 
 class Coverage:
-    """Remembers all types that a column has had: after a migration, the cache has keys of the old one."""
+    """Remembers all types that a column has had: after a migration, the cache has keys of the old one.
+
+    The tables of all tenants' schemas count as one.
+    """
 
     def __init__(self) -> None:
         self._latest: Kinds = {}
@@ -31,11 +34,13 @@ class Coverage:
     def learn(self, kinds: Kinds) -> None:
         if kinds is self._latest:
             return
-        self._latest = kinds
+        known, self._latest = self._latest, kinds
         for table, columns in kinds.items():
+            if columns is known.get(table):
+                continue
             for field in {field for each in table.templates for field in each.fields}:
                 if field.column in columns:
-                    self._learn(table, field, columns[field.column])
+                    self._learn(table.group, field, columns[field.column])
 
     def _learn(self, table: Table, field: Field, column: ColumnKind) -> None:
         types, words = self._types[table, field], self._words[table, field]
@@ -62,7 +67,7 @@ class Coverage:
         return whole.union(*(_packed(prefix, sorted(shapes[prefix], key=tuple)) for prefix in filtered))
 
     def _shapes(self, table: Table, template: Template) -> Iterator[Shape]:
-        fields = [self._values(table, field) for field in template.fields]
+        fields = [self._values(table.group, field) for field in template.fields]
         for literals in {template.literals, KeyLayout.of(template.literals).literals}:
             yield tuple(
                 key_filters.Field(*each, text) for each, text in zip(fields, literals[1:], strict=True)

@@ -12,6 +12,7 @@
    Half way there, it stops decoding the busiest table, and flushes that one alone.
 7. Each invalidation is repeated, for loaders with an older snapshot. A gap's flush is delayed instead.
 8. Open connections outlive a switchover, so a new one regularly confirms where the address leads.
+9. The tables of all tenants' schemas are one *group*, with one checkpoint. A table that appears is flushed.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -35,12 +36,14 @@ from cacheservice.tools.follow.problems import Problem, describe
 from cacheservice.tools.follow.repeats import Repeats
 from cacheservice.tools.follow.source import PATIENCE_SECONDS, CannotFollow, Feed, Source
 from cacheservice.tools.follow.status import Status
+from cacheservice.tools.follow.tenant_keys import KeyWatch
 from cacheservice.tools.follow.transactions import Transaction
 
 _ROUND_SECONDS: Final = 0.005
 """Length of a round of reading and invalidating. It limits the queries for visibility to 200 a second."""
 _EXPLAINED_WAITS: Final = 5
 _LOCATE_INTERVALS: Final = 5
+_SAMPLE_INTERVALS: Final = 5
 _BUSY_NAMES: Final = 200
 """A table with fewer keys and tags a second is not what makes a session lag."""
 _OTHER_FOLLOWER: Final = Problem("waiting for another follower's checkpoint to pass this start, or to expire")
@@ -64,12 +67,15 @@ class Config:
 class Follower:
     """Checks a database, and starts a new FeedSession after each failure."""
 
-    def __init__(self, source: Source, config: Config, cache: Invalidator, status: Status) -> None:
+    def __init__(
+        self, source: Source, config: Config, cache: Invalidator, status: Status, watch: KeyWatch
+    ) -> None:
         self.failures: tuple[type[Exception], ...] = (*source.failures, CacheServiceError, CannotFollow)
         self._source = source
         self._config = config
         self._cache = cache
         self._status = status
+        self._watch = watch
 
     def check(self) -> list[Problem]:
         """Returns what is missing. Raises one of `failures` if the database or the cache is unreachable."""
@@ -109,7 +115,9 @@ class Follower:
         cluster_id = self._cache.cluster_id()  # First, so that there is no slot while the cache is down.
         with self._source.open(self._config.tables) as feed:
             address = Address(self._source, feed.server, _LOCATE_INTERVALS * self._config.interval)
-            session = FeedSession(self._config, feed, address, self._cache, self._status, cluster_id)
+            session = FeedSession(
+                self._config, feed, address, self._cache, self._status, self._watch, cluster_id
+            )
             while not stop.is_set():
                 session.step()
 
@@ -157,6 +165,7 @@ class FeedSession:
         address: Address,
         cache: Invalidator,
         status: Status,
+        watch: KeyWatch,
         cluster_id: str,
     ) -> None:
         self._config = config
@@ -164,7 +173,9 @@ class FeedSession:
         self._address = address
         self._cache = cache
         self._status = status
+        self._watch = watch
         self._cluster_id = cluster_id
+        self._groups = {table.group for table in config.tables}
         self._gaps = set(config.tables)
         self._gaps_due = float("inf")
         """When no loader has a snapshot from before the start any more."""
@@ -175,7 +186,7 @@ class FeedSession:
         """Keys and tags since the last tick."""
         self._skipped: set[Table] = set()
         self._refused: dict[Table, Problem] = {}
-        """Tables whose entries the cache's access file does not let the follower invalidate."""
+        """Groups whose entries the cache's access file does not let the follower invalidate."""
         self._problems: set[Problem] = set()
         self._waits: dict[object, float] = {}
         """When each wait will be explained; infinity once it has been."""
@@ -217,7 +228,7 @@ class FeedSession:
     ) -> None:
         self._cache.coverage.learn(self._feed.column_kinds)
         apply = partial(self._cache.apply, transactions, flushing=flushing, is_repeat=is_repeat)
-        tables = set(self._config.tables).difference(self._refused)
+        tables = self._groups.difference(self._refused)
         try:
             apply(tables)
         except PermissionDenied:
@@ -244,6 +255,7 @@ class FeedSession:
         self._apply([self._feed.poll()])
         self._passed = self._feed.final_position
         self._address.poll()
+        self._watch.poll(self._feed.column_kinds, _SAMPLE_INTERVALS * self._config.interval)
         self._shed_load(now - self._log_ends[0][0])
         self._retry_refused()
         is_past_visible = not self._gaps or self._feed.sees_past()
@@ -253,7 +265,7 @@ class FeedSession:
             self._close_gaps(keys)
         self._report_problems()
         self._report_waits([_OTHER_FOLLOWER] if self._gaps and now >= self._gaps_due else [])
-        incomplete = self._gaps.union(self._refused)
+        incomplete = {table.group for table in self._gaps}.union(self._refused)
         complete = {table: key for table, key in keys.items() if table not in incomplete}
         position_of = partial(self._repeats.position, taken=self._passed)
         self._cache.write_checkpoints(complete, position_of, self._config.checkpoint_ttl)
@@ -271,17 +283,23 @@ class FeedSession:
         self._work.clear()
 
     def _checkpoint_keys(self) -> dict[Table, str]:
+        """Returns them by group."""
+        versions: defaultdict[Table, dict[str, str | None]] = defaultdict(dict)
+        for table in self._feed.tables:
+            versions[table.group][table.schema] = self._feed.version(table)
         keys = {}
-        for table in self._config.tables:
-            if (version := self._feed.version(table)) is not None:
-                subject = repr((self._cluster_id, self._feed.history, table, version))
-                keys[table] = CHECKPOINT_PREFIX + hashlib.sha256(subject.encode()).hexdigest()
+        for group in self._groups:
+            if None not in (each := versions[group]).values():
+                version = (group.schemas, sorted(each.items())) if group.schemas else each[group.schema]
+                subject = repr((self._cluster_id, self._feed.history, group, version))
+                keys[group] = CHECKPOINT_PREFIX + hashlib.sha256(subject.encode()).hexdigest()
         return keys
 
     def _close_gaps(self, keys: dict[Table, str]) -> None:
-        found = self._cache.read_checkpoints({table: keys[table] for table in self._gaps if table in keys})
+        groups = {table.group for table in self._gaps}
+        positions = self._cache.read_checkpoints({group: keys[group] for group in groups & keys.keys()})
         end = self._feed.end()  # A checkpoint beyond it stems from a log that has been reset.
-        found = {table: position for table, position in found.items() if position <= end}
+        found = {t: positions[t.group] for t in self._gaps if positions.get(t.group, end + 1) <= end}
         if time.monotonic() >= self._gaps_due:
             self._invalidate([_gap(self._gaps.difference(found))])
             self._gaps.intersection_update(found)
@@ -294,10 +312,11 @@ class FeedSession:
             except PermissionDenied:
                 continue
             del self._refused[table]
-            self._apply([_gap({table})])
+            self._apply([_gap({each for each in self._config.tables if each.group is table})])
 
     def _report_problems(self) -> None:
         problems = [*self._feed.problems, *self._refused.values(), *self._address.doubts]
+        problems += self._watch.problems
         for problem in problems:
             if problem not in self._problems:
                 _log.log(logging.WARNING if problem.is_note else logging.ERROR, "%s", problem)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Final, TypeVar
@@ -23,6 +24,10 @@ from cacheservice.tools.follow.transactions import Names, Transaction
 CHECKPOINT_PREFIX: Final = f"{FOLLOWER_NAMESPACE}:"
 _CONCURRENT_CALLS: Final = 32
 _RETRY_SECONDS: Final = 0.25
+_MAX_GRADUAL_TENANTS: Final = 8
+"""More tenants' tables share one gradual flush for all tenants, since a cluster has room for few."""
+_MAX_SUDDEN_TENANTS: Final = 256
+"""Likewise for flushes at once, each of which costs the nodes a pass over their keys."""
 _RECURRING: Final = {"missing_value", "not_streamed", "cascade", "unknown_event", "overload"}
 _QUIET_SECONDS: Final = 60.0
 """A flush for a recurring reason is logged once in this time, and otherwise only counted."""
@@ -42,6 +47,7 @@ class Invalidator:
         self._status = status
         self._runner = asyncio.Runner()
         self._flush_ends: dict[Table, float] = {}
+        """By group."""
         self._quiet_until: dict[str, float] = {}
 
     @property
@@ -58,6 +64,7 @@ class Invalidator:
 
     def check_rights(self, tables: Collection[Table]) -> None:
         """Tries each kind of call on names that no entry has."""
+        tables = {table.group for table in tables}
         templates = [template for table in tables for template in table.templates]
         keys = [CHECKPOINT_PREFIX, *(each.prefix for each in templates if not each.is_tag)]
         prefixes = {each.literals[0] for each in templates if each.is_tag}.union(
@@ -70,18 +77,20 @@ class Invalidator:
     def apply(
         self,
         transactions: list[Transaction],
-        tables: Collection[Table],
+        groups: Collection[Table],
         *,
         flushing: Collection[Table] = (),
         is_repeat: bool = False,
     ) -> None:
-        """Invalidates what the transactions ask for these tables.
+        """Invalidates what the transactions ask for the tables of these groups.
 
         The caller sees to the gradual flushes of `flushing`. A repeat is neither logged nor counted.
         """
-        names = [item for each in transactions for item in each.names.items() if item[0] in tables]
-        flushes = {t: why for each in transactions for t, why in each.flushes.items() if t in tables}
-        gradual = {t: why for each in transactions for t, why in each.gradual_flushes.items() if t in tables}
+        names = [(t, some) for each in transactions for t, some in each.names.items() if t.group in groups]
+        flushes = {t: why for each in transactions for t, why in each.flushes.items() if t.group in groups}
+        gradual = {
+            t: why for each in transactions for t, why in each.gradual_flushes.items() if t.group in groups
+        }
         durations = {table: table.gradual_flush_seconds for table in gradual} | dict.fromkeys(flushes, 0)
         prefixes: dict[Table, set[str]] = {}  # They stand in for keys whose values the log lacks.
         for table, each in names:
@@ -100,9 +109,15 @@ class Invalidator:
         self._status.tags.inc(tags)
         for table, some in prefixes.items():
             self.report(f"invalidated the entries of {table} under {sorted(some)}", "missing_value")
-        for table, reason in (gradual | flushes).items():
-            over = f" over {durations[table]} s" if durations[table] else ""
-            self.report(f"invalidated all entries of {table}{over}", reason)
+        reasons = gradual | flushes
+        for seconds in sorted(set(durations.values())):
+            covering = _covering([table for table, each in durations.items() if each == seconds], seconds)
+            for table, reason in dict.fromkeys((each, reasons[t]) for t, each in covering.items()):
+                what = f"invalidated all entries of {table}{f' over {seconds} s' if seconds else ''}"
+                if table.is_matched and reason == "schema_change":  # Tenants come and go all day.
+                    _log.info("%s, which was created, changed or dropped", what)
+                else:
+                    self.report(what, reason)
 
     def read_checkpoints(self, keys: Mapping[Table, str]) -> dict[Table, int]:
         """Returns the positions, and notes the gradual flushes that the other followers have begun."""
@@ -155,12 +170,14 @@ class Invalidator:
                 if not template.inputs:
                     for name in template.render({}, None):
                         fixed.add(name, is_tag=template.is_tag)
-        self._call_each(invalidate, self.coverage.patterns({table: table.prefixes for table in tables}))
+        covering = set(_covering(tables, seconds).values())
+        self._call_each(invalidate, self.coverage.patterns({table: table.prefixes for table in covering}))
         self._invalidate([fixed])
 
     def _note_flush(self, table: Table, seconds: float) -> None:
         if seconds:
-            self._flush_ends[table] = max(self._flush_ends.get(table, 0), time.monotonic() + seconds)
+            end = time.monotonic() + seconds
+            self._flush_ends[table.group] = max(self._flush_ends.get(table.group, 0), end)
 
     def report(self, what: str, reason: str) -> None:
         message, now = f"{what}: {REASONS[reason]}", time.monotonic()
@@ -202,3 +219,11 @@ class Invalidator:
                     _log.warning("waiting for the cache: %s", error)
                     explain_at = float("inf")
             await asyncio.sleep(_RETRY_SECONDS)
+
+
+def _covering(tables: Collection[Table], seconds: int) -> dict[Table, Table]:
+    """Returns what to flush for each table: itself, or its group if that is flushed too, or much of it."""
+    counts = Counter(table.group for table in tables)
+    most = _MAX_GRADUAL_TENANTS if seconds else _MAX_SUDDEN_TENANTS
+    whole = {table.group for table in tables if table.schemas or counts[table.group] > most}
+    return {table: table.group if table.group in whole else table for table in tables}

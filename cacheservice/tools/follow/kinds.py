@@ -58,6 +58,17 @@ Kinds = Mapping[Table, Mapping[str, ColumnKind]]
 ANYTHING: Final = ColumnKind("text", True)
 
 
+def by_group(kinds: Kinds) -> Kinds:
+    """Lets one table stand for those of all tenants' schemas. Where they differ, a column holds anything."""
+    groups: dict[Table, dict[str, ColumnKind]] = {}
+    for table, columns in kinds.items():
+        merged = groups.setdefault(table.group, {})
+        for name, kind in columns.items():
+            if merged.setdefault(name, kind) != kind:
+                merged[name] = ANYTHING
+    return groups
+
+
 def spellings(column: ColumnKind, form: str, null: str | None) -> tuple[str, set[str], set[str]]:
     """Returns one of `key_filters.FIELD_TYPES`, or "" and a list of all spellings; and those of NULL."""
     labels = ("t", "f") if column.kind == "boolean" else column.labels

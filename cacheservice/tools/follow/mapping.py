@@ -10,7 +10,10 @@ Each section `[tables.NAME]` has these options. A name without a schema is looke
 - `tenant_column`: the column that names a row's tenant, perhaps with a format, as in "org_id:uuid". A row
   in which it is NULL or empty invalidates its templates for all tenants.
 - `tenant_schemas`: instead, the schemas that each have this table for one tenant. It is a list if they are
-  named like their tenants, and otherwise a table from schemas to tenants.
+  named like their tenants, and otherwise a table from schemas to tenants. A pattern such as "tenant_*" also
+  covers future schemas, and its * is the tenant. In a table, as in `{ "t_*" = "org-*" }`, it is a part of it.
+- `exclude_schemas`: names or patterns of the other schemas that have this table, which are not followed.
+  Before the first section, it applies to all tables that do not have the option.
 - `null`: the application's text for NULL, if it is not `None`.
 - `gradual_flush_seconds`: 60 by default, at most 3600, or 0 for at once. Before the first section, it applies
   to all tables.
@@ -36,7 +39,9 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from dataclasses import field as attribute
 from functools import cached_property
 from itertools import product
 from string import Formatter
@@ -56,6 +61,7 @@ from cacheservice.client.tenants import MARK, MAX_TENANT_BYTES, Scope, Tenants
 from cacheservice.errors import InvalidArgument
 from cacheservice.keys import to_text
 from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES
+from cacheservice.tools.follow.schemas import Schemas, parse_schemas, schema_names
 
 _OPTIONS: Final = (
     "keys",
@@ -63,6 +69,7 @@ _OPTIONS: Final = (
     "tagged_prefixes",
     "tenant_column",
     "tenant_schemas",
+    "exclude_schemas",
     "null",
     "gradual_flush_seconds",
 )
@@ -80,6 +87,10 @@ class Field(NamedTuple):
         """Returns the spellings of a value, which all databases give in PostgreSQL's text form."""
         texts = spell_column(value, self.format)
         return texts | {null} if value is None and null is not None else texts
+
+
+ANY_SCHEMA: Final = Field("", "")
+"""The tenant of the templates of a table that stands for those of all tenants' schemas."""
 
 
 @dataclass(frozen=True)
@@ -142,10 +153,10 @@ class Template:
     def _scopes(self, row: Mapping[str, str | None]) -> list[Scope]:
         if not isinstance(self.tenant, Field):
             return [Scope(self.tenant)]
-        if not (value := row[self.tenant.column]):
+        value = row[self.tenant.column]
+        if not (value and all(names := self.tenant.render(value, None))):
             raise KeyError(self.tenant.column)  # Any tenant may have cached such a row.
-        names = self.tenant.render(value, None)
-        return [Scope(name) for name in names if 0 < len(name.encode()) <= MAX_TENANT_BYTES]
+        return [Scope(name) for name in names if len(name.encode()) <= MAX_TENANT_BYTES]
 
     def _stored(self, scope: Scope, name: str) -> set[str]:
         if self.is_tag:
@@ -192,9 +203,34 @@ class Table:
     """A text for NULL besides that of `cached`."""
     gradual_flush_seconds: int
     """The duration of a flush when no row is known to have changed. With 0 it is immediate."""
+    shared: tuple[str, ...] = attribute(default=(), repr=False)
+    schemas: Schemas | None = attribute(default=None, repr=False)
+    """If given, this is no table of the database, but stands for those in all these schemas."""
+    parent: Table | None = attribute(default=None, repr=False)
+    """The one with `schemas`, if this is a tenant's table."""
 
     def __str__(self) -> str:
         return f"{self.schema}.{self.name}"
+
+    @property
+    def group(self) -> Table:
+        """The table that stands for its whole section of the mapping."""
+        return self.parent or self
+
+    @property
+    def is_matched(self) -> bool:
+        """Whether a pattern has found it, so that it comes and goes with its tenant."""
+        return bool(self.parent and self.parent.schemas and self.schema not in self.parent.schemas.named)
+
+    def of_tenant(self, schema: str, tenant: str) -> Table:
+        """Returns one of the tables that this one stands for."""
+        own = tuple(replace(each, tenant=tenant) if each.tenant else each for each in self.templates)
+        scope, prefixes = Scope(tenant, self.shared), self.tagged_prefixes
+        if all(each.tenant for each in own if each.is_tag):  # Otherwise any tenant's entries may have a tag.
+            prefixes = tuple(scope.key(each) if ":" in each else each for each in prefixes)
+        return replace(
+            self, schema=schema, templates=own, tagged_prefixes=prefixes, schemas=None, parent=self
+        )
 
     @property
     def columns(self) -> set[str]:
@@ -211,20 +247,26 @@ class Table:
 
 
 def parse_mapping(text: str, default_schema: str = "public") -> list[Table]:
-    """Parses a mapping in TOML. Raises ValueError, which names the field."""
+    """Parses a mapping in TOML. Raises ValueError, which names the field.
+
+    Returns the tables that it names, and for each section with a pattern one that has `schemas`.
+    """
     document = tomllib.loads(text)
     sections = document.pop("tables", None)
     seconds = document.pop("gradual_flush_seconds", _GRADUAL_FLUSH_SECONDS)
+    excluded = schema_names("exclude_schemas", document.pop("exclude_schemas", []))
     shared = tuple(Tenants(shared=_texts(document, "shared", MAX_KEY_BYTES)).shared)
     document.pop("shared", None)
     if document or not sections or not isinstance(sections, dict):
         raise ValueError(
-            "expected one or more sections [tables.NAME], and at most gradual_flush_seconds and shared"
+            "expected one or more sections [tables.NAME], and before them at most gradual_flush_seconds,"
+            f" shared and exclude_schemas{''.join(f', but not {name!r}' for name in list(document)[:1])}"
         )
     tables: dict[str, Table] = {}
     for name, options in sections.items():
         try:
-            mapped = _for_tenants(name, options, shared, _table(name, options, default_schema, seconds))
+            plain = replace(_table(name, options, default_schema, seconds), shared=shared)
+            mapped = _for_tenants(name, options, excluded, plain)
         except (ValueError, InvalidArgument) as error:
             raise ValueError(f"tables.{name}: {error}") from None
         for table in mapped:
@@ -240,44 +282,51 @@ def parse_mapping(text: str, default_schema: str = "public") -> list[Table]:
     return list(tables.values())
 
 
-def _for_tenants(name: str, options: dict[str, Any], shared: tuple[str, ...], table: Table) -> list[Table]:
-    """Gives the templates their tenant. Returns a table for each schema."""
-    column, schemas = options.get("tenant_column"), options.get("tenant_schemas")
-    if column is None and schemas is None:
-        return [table]
+def _for_tenants(name: str, options: dict[str, Any], excluded: list[str], table: Table) -> list[Table]:
+    """Gives the templates their tenant. Returns a table for each named schema, and one for all patterns."""
+    column, followed = options.get("tenant_column"), options.get("tenant_schemas")
+    if followed is None:
+        if "exclude_schemas" in options:
+            raise ValueError("exclude_schemas needs tenant_schemas")
+        return [table if column is None else _with_tenant(table, _tenant_field(column), is_open=True)]
+    if column is not None or "." in name:
+        raise ValueError("give either tenant_column, or tenant_schemas and a table's name without a schema")
+    schemas = parse_schemas(followed, options.get("exclude_schemas", excluded))
+    group = _with_tenant(table, ANY_SCHEMA, is_open=bool(schemas.patterns))
+    group = replace(group, schema="*", schemas=schemas)
+    named = [group.of_tenant(schema, tenant) for schema, tenant in schemas.named.items()]
+    return [*named, group] if schemas.patterns else named
+
+
+def _tenant_field(column: object) -> Field:
+    """Reads a column with or without braces."""
+    if isinstance(column, str) and (found := re.fullmatch(r"\{([^{}]+)\}|([^{}%*]+)", column)):
+        with suppress(ValueError):
+            return _template(f"{{{found[1] or found[2]}}}", is_tag=True).fields[0]
+    raise ValueError(
+        'tenant_column must name one column, as in "org_id", or with one of the formats'
+        f' {", ".join(FORMATS)}, as in "org_id:uuid", not {column!r}'
+    )
+
+
+def _with_tenant(table: Table, tenant: Field, *, is_open: bool) -> Table:
+    """`is_open` says that the tenants are not all known, so that a flush cannot name their tags."""
+    shared = table.shared
     for each in table.templates:
         start = each.literals[0]
         if any(prefix != start and prefix.startswith(start) for prefix in shared if each.fields):
             raise ValueError(f"the fixed text of {each.text!r} must tell whether it is shared")
         if not (each.is_tag or ":" in start or start.startswith(shared)):
             raise ValueError(f"with tenants, {each.text!r} must begin with its namespace and a colon")
-
-    def templates(tenant: Field | str) -> tuple[Template, ...]:
-        return tuple(
-            t if t.literals[0].startswith(shared) else replace(t, tenant=tenant) for t in table.templates
-        )
-
-    if schemas is None and isinstance(column, str):
-        own = templates(_template(f"{{{column}}}", is_tag=True).fields[0])
-        if any(each.is_tag and each.inputs for each in own) and not table.tagged_prefixes:
-            raise ValueError("tagged_prefixes must list the prefixes of the keys that carry these tags")
-        return [replace(table, templates=own)]
-    if isinstance(schemas, list):
-        schemas = {each: each for each in _texts(options, "tenant_schemas", MAX_TENANT_BYTES)}
-    if column is not None or "." in name or not (schemas and isinstance(schemas, dict)):
-        raise ValueError("give either tenant_column, or tenant_schemas and a table's name without a schema")
-    tables = []
-    for schema, tenant in schemas.items():
-        if not (isinstance(tenant, str) and (scope := Scope(tenant, shared)).mark):
-            raise ValueError(f"tenant_schemas must give the name of a tenant for {schema}")
-        own, prefixes = templates(tenant), table.tagged_prefixes
-        if all(each.tenant for each in own if each.is_tag):  # Otherwise any tenant's entries may have a tag.
-            prefixes = tuple(scope.key(each) if ":" in each else each for each in prefixes)
-        tables.append(replace(table, schema=schema, templates=own, tagged_prefixes=prefixes))
-    return tables
+    own = tuple(t if t.literals[0].startswith(shared) else replace(t, tenant=tenant) for t in table.templates)
+    if is_open and any(each.is_tag and each.inputs for each in own) and not table.tagged_prefixes:
+        raise ValueError("tagged_prefixes must list the prefixes of the keys that carry these tags")
+    return replace(table, templates=own)
 
 
 def _table(name: str, options: Any, default_schema: str, default_seconds: object) -> Table:
+    if isinstance(options, dict) and "shared" in options:
+        raise ValueError("shared applies to all tables, so it must stand before the first section")
     if not isinstance(options, dict) or options.keys() - _OPTIONS:
         raise ValueError(f'the options are {", ".join(_OPTIONS)}; a schema is given as [tables."shop.users"]')
     keys = [_template(text, is_tag=False) for text in _texts(options, "keys", MAX_KEY_BYTES)]

@@ -64,7 +64,10 @@ def collation_problems(table: Table, field: Field, ignored: Sequence[str]) -> It
 def pattern_problems(tables: Sequence[Table]) -> Iterator[Problem]:
     """Finds wildcards and foreign placeholders, with which a row would invalidate nothing."""
     instead = "name a column in braces, or give these entries a tag, and list that under tags"
-    for table in tables:
+    for prefix in dict.fromkeys(prefix for table in tables for prefix in table.shared):
+        if warning := prefix_warning(prefix):
+            yield Problem(f"shared: {warning}")
+    for table in dict.fromkeys(each.group for each in tables):
         warnings = [template_warning(each.text, instead) for each in table.templates]
         warnings += map(prefix_warning, table.tagged_prefixes)
         yield from (Problem(f"{table}: {warning}") for warning in warnings if warning)

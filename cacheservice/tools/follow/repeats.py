@@ -56,11 +56,11 @@ class Repeats:
         """The tables whose next gradual flush will begin so soon that they need no other."""
         return {table for table in self._gradual if table.gradual_flush_seconds > self._delay}
 
-    def position(self, table: Table, taken: int) -> int:
-        """Returns the position, at most `taken`, before which the table has nothing to repeat."""
-        if table in self._batches:
-            taken = min(taken, self._batches[table][0].position)
-        return min(taken, self._gradual[table].position) if table in self._gradual else taken
+    def position(self, group: Table, taken: int) -> int:
+        """Returns the position, at most `taken`, before which the group's tables have nothing to repeat."""
+        batches = (each[0].position for table, each in self._batches.items() if table.group is group)
+        flushes = (each.position for table, each in self._gradual.items() if table.group is group)
+        return min([taken, *batches, *flushes])
 
     def add(self, transactions: Iterable[Transaction], position: int, now: float) -> list[Table]:
         """Takes commits from after `position`. Returns the tables that get a flush for lack of memory."""

@@ -13,7 +13,7 @@ from cacheservice.client.spelling import KeyLayout
 from cacheservice.client.tenants import MARK, caller_key, caller_tag
 from cacheservice.errors import PermissionDenied, format_key
 from cacheservice.key_filters import FIELD_TYPES
-from cacheservice.tools.follow.kinds import ANYTHING, ColumnKind, Kinds, spellings
+from cacheservice.tools.follow.kinds import ANYTHING, ColumnKind, Kinds, by_group, spellings
 from cacheservice.tools.follow.mapping import Template
 from cacheservice.tools.follow.problems import Problem
 
@@ -36,7 +36,7 @@ class Reach:
         for table, columns in tables.items():
             for template in table.templates:
                 for literals in {template.literals, KeyLayout.of(template.literals).literals}:
-                    self._patterns.append((template, _pattern(template, literals, columns, table.null)))
+                    self._patterns.append((template, pattern_of(template, literals, columns, table.null)))
 
     def includes(self, key: str, tags: Iterable[str]) -> bool:
         """Whether some row would invalidate the entry."""
@@ -68,7 +68,7 @@ def _as_named(template: Template, stored: str) -> str:
     return stored if template.tenant is None else (caller_tag if template.is_tag else caller_key)(stored)
 
 
-def _pattern(
+def pattern_of(
     template: Template, literals: Sequence[str], columns: Mapping[str, ColumnKind], null: str | None
 ) -> re.Pattern[str]:
     pattern = re.escape(literals[0])
@@ -83,6 +83,7 @@ def _pattern(
 
 async def sample_entries(cache: Client, tables: Kinds) -> list[Problem]:
     """Reads keys and tags, but no values."""
+    tables = by_group(tables)
     reach, problems, notes = Reach(tables), list[str](), list[str]()
     prefixes = {prefix for table in tables for prefix in table.prefixes}
     named = tuple(each.literals[0] for table in tables for each in table.templates if not each.is_tag)
@@ -90,6 +91,9 @@ async def sample_entries(cache: Client, tables: Kinds) -> list[Problem]:
         entries = await _sample(cache, prefix, notes)
         if prefix.endswith(MARK):  # It has all keys that tenants have in the namespace.
             entries = {key: tags for key, tags in entries.items() if caller_key(key).startswith(named)}
+        elif not any(each.tenant for table in tables if prefix in table.prefixes for each in table.templates):
+            # tenant_keys.py has better advice for tenants' entries that a shared tag does not reach.
+            entries = {key: tags for key, tags in entries.items() if caller_key(key) == key}
         longer = tuple(other for other in prefixes if other != prefix and other.startswith(prefix))
         missed = [
             key for key, tags in entries.items() if not (key.startswith(longer) or reach.includes(key, tags))

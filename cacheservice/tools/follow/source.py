@@ -37,6 +37,10 @@ class Feed(Protocol):
     """Log that the server keeps for this feed."""
 
     @property
+    def tables(self) -> Sequence[Table]:
+        """Those that the mapping names, and those that its patterns match at present."""
+
+    @property
     def position(self) -> int:
         """Every commit before it has been taken."""
 
@@ -104,6 +108,6 @@ class Source(Protocol):
         """Returns the server to which the address leads now, and any signs that writes go elsewhere."""
 
     def column_kinds(self, tables: Sequence[Table]) -> Kinds:
-        """Returns which values the mapped columns can have."""
+        """Returns which values the mapped columns can have, also in the tables that patterns match."""
 
     def open(self, tables: Sequence[Table]) -> AbstractContextManager[Feed]: ...

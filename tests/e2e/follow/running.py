@@ -25,6 +25,7 @@ from cacheservice.tools.follow.mysql.feed import MysqlSource
 from cacheservice.tools.follow.postgres.feed import PostgresSource
 from cacheservice.tools.follow.source import Feed, Source
 from cacheservice.tools.follow.status import REASONS, Status
+from cacheservice.tools.follow.tenant_keys import KeyWatch
 
 USERS = 'tables.users.keys = ["user:{id}"]\n'
 
@@ -46,8 +47,11 @@ class Running:
         self._ended = self._thread.submit(self._run, source, address, config)
 
     def _run(self, source: Source, address: str, config: Config) -> bool:
-        with closing(Invalidator(Client(address, timeout=min(10, config.max_lag)), self.status)) as cache:
-            assert Follower(source, config, cache, self.status).run(self._stop) == []
+        with (
+            closing(Invalidator(Client(address, timeout=min(10, config.max_lag)), self.status)) as cache,
+            closing(KeyWatch(Client(address, timeout=10))) as self.watch,
+        ):
+            assert Follower(source, config, cache, self.status, self.watch).run(self._stop) == []
         return True
 
     def close(self) -> None:

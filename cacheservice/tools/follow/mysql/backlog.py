@@ -15,6 +15,7 @@ from cacheservice.tools.follow.mysql import events, statements
 from cacheservice.tools.follow.mysql.catalog import Catalog, name_of
 from cacheservice.tools.follow.mysql.columns import compare
 from cacheservice.tools.follow.mysql.database import position_of
+from cacheservice.tools.follow.mysql.namesakes import Namesakes
 from cacheservice.tools.follow.mysql.reach import Index, Reach, Unseen
 from cacheservice.tools.follow.mysql.rows import Image, Layout
 from cacheservice.tools.follow.mysql.statements import Effect, Name, Write
@@ -56,8 +57,14 @@ class Commit(Transaction):
         self.is_migration = False
         self.changes_catalog = False
         """Whether it is a migration that concerns the mapped tables."""
+        self.stale: list[Table] = []
+        """The tables whose definitions it may have changed."""
+        self.changes_roster = False
+        """Whether a table of a tenant may have appeared or gone."""
         self.altered: list[Table] = []
         """The tables whose columns are compared with the next catalog."""
+        self.unmapped: set[Name] = set()
+        """The tables that it has changed, which were not followed then but have the name of a tenant's."""
         self.is_strict = False
         self.to_recheck: list[_Statement] = []
 
@@ -75,6 +82,7 @@ class Backlog:
         offset: int,
         catalog: Catalog,
         catalog_position: int,
+        namesakes: Namesakes,
         read_reach: Callable[[], Reach],
         *,
         is_mariadb: bool,
@@ -86,6 +94,7 @@ class Backlog:
         self.committed: list[Commit] = []
         self._file = position_of(file, 0)
         self._received = self._file + offset
+        self._namesakes = namesakes
         self._read_reach = read_reach
         self._reach: Reach | None = None
         """Read when a statement needs it, and kept at most until the next migration."""
@@ -168,9 +177,15 @@ class Backlog:
 
     def replace_catalog(self, catalog: Catalog, position: int, taken: list[Commit]) -> None:
         """Takes a catalog that shows the taken migrations, and adds their flushes."""
+        for table in self.catalog.columns.keys() ^ catalog.columns.keys():
+            taken[-1].flush(table, "schema_change")
+        for table in catalog.columns.keys() - self.catalog.columns.keys():
+            for commit in filter(None, [*self.committed, self._open, *self._prepared.values()]):
+                if name_of(table) in commit.unmapped:
+                    commit.flush(table, "schema_change")
         for commit in taken:
             for table in commit.altered:
-                old, new = self.catalog.definitions[table], catalog.definitions[table]
+                old, new = self.catalog.definitions.get(table, {}), catalog.definitions.get(table, {})
                 level = compare(old, new, is_strict=commit.is_strict)
                 if level == statements.CHANGES_ROWS:
                     commit.flush(table, "schema_change")
@@ -206,7 +221,11 @@ class Backlog:
             schema, table = events.parse_table_name(event)
             # Without the time and the position, so that it repeats.
             table_map = bytes(4) + event[4:5] + bytes(14) + event[events.HEADER_BYTES :]
-            self._table_maps[events.table_id(event)] = (schema.lower(), table.lower()), table_map
+            name = schema.lower(), table.lower()
+            self._table_maps[events.table_id(event)] = name, table_map
+            if name not in self.catalog.tables and self._namesakes.concerns(name):
+                transaction.unmapped.add(name)
+                transaction.changes_roster |= self._namesakes.note_write(schema, table)
         elif kind in events.ROWS and events.table_id(event) in self._table_maps:
             self._change_rows(transaction, event, *self._table_maps[events.table_id(event)])
         elif kind == events.XID:
@@ -266,7 +285,8 @@ class Backlog:
             prepared = self._prepared.pop(xid, None)
             if match[1] == "commit" and prepared:
                 transaction.take_over(prepared)
-                transaction.to_recheck = prepared.to_recheck
+                transaction.to_recheck, transaction.unmapped = prepared.to_recheck, prepared.unmapped
+                transaction.changes_roster |= prepared.changes_roster
             elif match[1] == "commit":
                 self._give_up(transaction, self.catalog.columns, "the commit of an earlier XA transaction")
             transaction.xid, transaction.is_standalone = xid, True
@@ -289,7 +309,12 @@ class Backlog:
             what = f"a statement with {verb[:32]}" if verb else "a very long statement"
             self._give_up(transaction, self.catalog.columns, what)
             self._flush_named(transaction, Index(self.catalog.tables).find(schema, statement))
-            transaction.changes_catalog |= transaction.is_standalone
+            if transaction.is_standalone:
+                transaction.changes_catalog = transaction.changes_roster = True
+                transaction.stale += self.catalog.columns
+        elif verb == "GRANT":
+            transaction.changes_catalog = transaction.changes_roster = True
+            transaction.stale += self.catalog.unstreamed
         else:
             self._migrate(transaction, effect)
         if transaction.changes_catalog or _DEFINES.match(words):
@@ -335,10 +360,16 @@ class Backlog:
             _flush(transaction, self.catalog.tables.get(name, ()), "unknown_event")
 
     def _migrate(self, transaction: Commit, effect: Effect) -> None:
+        if not effect.tables:
+            return
         catalog = self.catalog
         tables = [table for table in catalog.columns if effect.covers(name_of(table))]
         parents = [name for name in catalog.children if effect.covers(name)]
+        if any(map(self._namesakes.concerns, effect.tables)):
+            transaction.changes_catalog = transaction.changes_roster = True
+            self._namesakes.note_migration(effect)
         transaction.changes_catalog |= bool(tables or parents)
+        transaction.stale += [*tables, *catalog.descendants(set(parents))] if parents else tables
         for table in tables:
             if name_of(table) in effect.swapped:
                 transaction.gradual_flushes[table] = "schema_change"

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from dataclasses import field as attribute
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import pymysql
@@ -14,6 +17,7 @@ from cacheservice.tools.follow.mapping import Field, Table
 from cacheservice.tools.follow.mysql.columns import Definition
 from cacheservice.tools.follow.mysql.database import Database
 from cacheservice.tools.follow.mysql.statements import Name
+from cacheservice.tools.follow.mysql.views import View, Views
 from cacheservice.tools.follow.problems import Problem, brace_problems, collation_problems, fields_of, misfit
 from cacheservice.tools.follow.source import CannotFollow
 
@@ -42,7 +46,22 @@ _VARIANTS: Final = {"case": "E", "accents": "é", "trailing spaces": "e "}
 ENGINES: Final = {"InnoDB", "MyISAM", "Aria", "MEMORY", "ROCKSDB"}
 _MISSING: Final = {1049, 1146}
 """The errors for an unknown database and an unknown table."""
-_OF_TABLE: Final = "WHERE table_schema = %s AND table_name = %s"
+_COLUMNS: Final = View(
+    "columns",
+    "column_name, privileges, data_type, column_type, character_set_name, collation_name,"
+    " character_octet_length, extra, is_nullable, generation_expression",
+    "ORDER BY ordinal_position",
+)
+_TABLES: Final = View("tables", "table_type, engine")
+_RULES: Final = View(
+    "referential_constraints", "constraint_name, update_rule, delete_rule", schema_column="constraint_schema"
+)
+_KEY_COLUMNS: Final = View(
+    "key_column_usage",
+    "referenced_table_schema, referenced_table_name, lower(column_name), lower(referenced_column_name),"
+    " constraint_name",
+    "AND referenced_table_name IS NOT NULL",
+)
 _ROW_SETTINGS: Final = {"binlog_format": "ROW", "binlog_row_image": "FULL", "binlog_row_metadata": "FULL"}
 
 
@@ -124,36 +143,67 @@ def grant(database: Database, rights: str, schema: str | None = None) -> str:
     return f"GRANT {rights} ON {_quoted(schema) if schema else '*'}.* TO {_quoted(user)}@{_quoted(host)}"
 
 
-class Catalog:
-    """What the follower knows of the mapped tables at one time."""
+@dataclass
+class _Reading:
+    """What the catalog says of one mapped table."""
 
-    def __init__(self, database: Database, tables: Sequence[Table]) -> None:
-        self.tables: dict[Name, list[Table]] = {}
-        self.columns: dict[Table, dict[str, Column]] = {}
-        """The mapped columns whose values can be spelled."""
-        self.definitions: dict[Table, dict[str, Definition]] = {table: {} for table in tables}
-        self.unstreamed: set[Table] = set()
-        self.problems: list[Problem] = []
-        self.children: dict[Name, set[ForeignKey]] = {}
-        """By parent, the foreign keys through which mapped tables change without an event."""
-        self.versioned: set[Name] = set()
-        """MariaDB logs a DELETE from these as an update."""
+    definitions: dict[str, Definition] = attribute(default_factory=dict)
+    columns: dict[str, Column] = attribute(default_factory=dict)
+    kinds: dict[str, ColumnKind] = attribute(default_factory=dict)
+    problems: list[Problem] = attribute(default_factory=list)
+    foreign_keys: list[tuple[Name, ForeignKey]] = attribute(default_factory=list)
+    versioned: set[Name] = attribute(default_factory=set)
+    is_streamed: bool = True
+
+
+class Catalog:
+    """What the follower knows of the mapped tables at one time.
+
+    Only the tables that are `stale`, or not in the `earlier` catalog, are read.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        tables: Sequence[Table],
+        earlier: Catalog | None = None,
+        stale: Container[Table] = (),
+    ) -> None:
         self._database = database
+        self._views = Views(database)
+        self._collations: dict[str, list[str]] = {}
         self._included = self._ignored = ""
         with suppress(pymysql.OperationalError, CannotFollow):  # The checks of the server say why.
             _, _, self._included, self._ignored = database.log_status()
         native = database.query("SHOW GLOBAL VARIABLES LIKE 'innodb_native_foreign_keys'")
         self.logs_cascades = [value for _, value in native] == ["OFF"]
-        for table in tables:
-            self.tables.setdefault(name_of(table), []).append(table)
-            self.columns[table] = {}
-            self._read(table)
-        self.problems = list(dict.fromkeys(self.problems))
-        self.kinds: Kinds = {
-            table: dict.fromkeys(self.definitions[table], ANYTHING)
-            | {name: column.kind for name, column in columns.items()}
-            for table, columns in self.columns.items()
+        kept = earlier._readings if earlier else {}
+        self._readings: dict[Table, _Reading] = {
+            table: kept[table] if table in kept and table not in stale else self._read(table)
+            for table in tables
         }
+        del self._views
+        readings = self._readings.items()
+        self.columns = {table: each.columns for table, each in readings}
+        """The mapped columns whose values can be spelled."""
+        self.definitions = {table: each.definitions for table, each in readings}
+        self.kinds: Kinds = {table: each.kinds for table, each in readings}
+        self.unstreamed = {table for table, each in readings if not each.is_streamed}
+        self.problems = list(dict.fromkeys(problem for _, each in readings for problem in each.problems))
+        self.versioned = {name for _, each in readings for name in each.versioned}
+        """MariaDB logs a DELETE from these as an update."""
+        self.tables: dict[Name, list[Table]] = {}
+        self.children: dict[Name, set[ForeignKey]] = {}
+        """By parent, the foreign keys through which mapped tables change without an event."""
+        for table, each in readings:
+            self.tables.setdefault(name_of(table), []).append(table)
+            for parent, key in each.foreign_keys:
+                self.children.setdefault(parent, set()).add(key)
+
+    def descendants(self, parents: Container[Name]) -> list[Table]:
+        """Returns the mapped tables with a chain of foreign keys to one of the parents."""
+        readings = self._readings.items()
+        return [table for table, each in readings if any(name in parents for name, _ in each.foreign_keys)]
 
     def cascade(self, parent: Name, changed: frozenset[str] | None) -> set[Table]:
         """Returns the mapped tables that an update of these columns can reach. None is a delete."""
@@ -168,17 +218,19 @@ class Catalog:
                     pending.append(step)
         return {table for name, _ in reached for table in self.tables.get(name, ())}
 
-    def _read(self, table: Table) -> None:
-        rows = self._columns(table, table.schema, table.name)
+    def _read(self, table: Table) -> _Reading:
+        found = _Reading()
+        rows = self._columns(table, found, table.schema, table.name)
         if not rows:
-            return
-        self.definitions[table] = {name: Definition(*fields) for name, _, *fields in rows}
-        columns = {name: _column(each) for name, each in self.definitions[table].items()}
-        self.problems += brace_problems(table, list(columns))
+            return found
+        found.definitions = {name: Definition(*fields) for name, _, *fields in rows}
+        found.kinds = dict.fromkeys(found.definitions, ANYTHING)
+        columns = {name: _column(each) for name, each in found.definitions.items()}
+        found.problems += brace_problems(table, list(columns))
         for name in sorted(table.columns):
             fields = [field for field in fields_of(table) if field.column == name]
             if name not in columns:
-                self.problems.append(Problem(f"{table} has no column {name}"))
+                found.problems.append(Problem(f"{table} has no column {name}"))
                 continue
             column = columns[name]
             # BOOLEAN is TINYINT(1), which some use for small numbers.
@@ -187,34 +239,29 @@ class Catalog:
             ):
                 column = column._replace(type="bool")
             problems = [each for field in fields for each in _field_problems(table, field, column)]
-            self.problems += problems
+            found.problems += problems
             if not problems:
-                self.columns[table][name] = column
+                found.columns[name], found.kinds[name] = column, column.kind
             if column.type == "text":
                 ignored = self._ignored_by(column.collation)
-                self.problems += [each for f in fields for each in collation_problems(table, f, ignored)]
+                found.problems += [p for f in fields for p in collation_problems(table.group, f, ignored)]
         if not self.logs_cascades:
-            self._read_parents(table)
+            self._read_parents(table, found)
+        return found
 
     def _ignored_by(self, collation: str) -> list[str]:
-        text = f"CONVERT(%s USING {collation.partition('_')[0]}) COLLATE {collation}"
-        query = f"SELECT {text} = {text}"
-        return [what for what, each in _VARIANTS.items() if self._database.query(query, "e", each)[0][0]]
+        if collation not in self._collations:
+            text = f"CONVERT(%s USING {collation.partition('_')[0]}) COLLATE {collation}"
+            equals = partial(self._database.query, f"SELECT {text} = {text}", "e")
+            self._collations[collation] = [what for what, each in _VARIANTS.items() if equals(each)[0][0]]
+        return self._collations[collation]
 
-    def _columns(self, table: Table, schema: str, name: str) -> list[Any]:
+    def _columns(self, table: Table, found: _Reading, schema: str, name: str) -> list[Any]:
         """Reads a table on which the mapped one depends, and reports if its changes would be missed."""
-        query = self._database.query
-        rows = query(
-            "SELECT column_name, privileges, data_type, column_type, character_set_name, collation_name,"
-            " character_octet_length, extra, is_nullable, generation_expression"
-            f" FROM information_schema.columns {_OF_TABLE} ORDER BY ordinal_position",
-            schema,
-            name,
-        )
-        kinds = query(f"SELECT table_type, engine FROM information_schema.tables {_OF_TABLE}", schema, name)
-        if not (rows and kinds) and self._is_missing(schema, name):
+        rows, kinds = (self._views.rows(view, schema, name) for view in (_COLUMNS, _TABLES))
+        if not (rows and kinds) and is_missing(self._database, schema, name):
             if (schema, name) == (table.schema, table.name):
-                self.problems.append(Problem(f"there is no table {table}"))
+                found.problems.append(Problem(f"there is no table {table}"))
             return []
         # With SELECT alone, MariaDB shows a table without its foreign keys.
         if not (rows and kinds and all("references" in row[1] for row in rows)):
@@ -239,46 +286,27 @@ class Catalog:
             problem = Problem(f"binlog-do-db or binlog-ignore-db keeps {schema} out of the binary log")
         else:
             if kinds[0][0] == "SYSTEM VERSIONED":
-                self.versioned.add((schema.lower(), name.lower()))
+                found.versioned.add((schema.lower(), name.lower()))
             return rows
-        self.problems.append(problem)
-        self.unstreamed.add(table)
+        found.problems.append(problem)
+        found.is_streamed = False
         return []
 
-    def _is_missing(self, schema: str, name: str) -> bool:
-        try:
-            self._database.query(f"SHOW CREATE TABLE {_quoted(schema)}.{_quoted(name)}")
-        except pymysql.Error as error:
-            return error.args[0] in _MISSING
-        return False
-
-    def _read_parents(self, table: Table) -> None:
-        query, pending, seen = self._database.query, [(table.schema, table.name)], set[Name]()
+    def _read_parents(self, table: Table, found: _Reading) -> None:
+        pending, seen = [(table.schema, table.name)], set[Name]()
         while pending:
             schema, name = pending.pop()
-            rules = query(
-                "SELECT constraint_name, update_rule, delete_rule"
-                " FROM information_schema.referential_constraints"
-                " WHERE constraint_schema = %s AND table_name = %s",
-                schema,
-                name,
-            )
-            for constraint, on_update, on_delete in rules:
+            for constraint, on_update, on_delete in self._views.rows(_RULES, schema, name):
                 if not (_acts(on_update) or _acts(on_delete)):
                     continue
-                parts = query(
-                    "SELECT referenced_table_schema, referenced_table_name, lower(column_name),"
-                    f" lower(referenced_column_name) FROM information_schema.key_column_usage {_OF_TABLE}"
-                    " AND constraint_name = %s AND referenced_table_name IS NOT NULL",
-                    schema,
-                    name,
-                    constraint,
-                )
+                parts = [
+                    each for each in self._views.rows(_KEY_COLUMNS, schema, name) if each[4] == constraint
+                ]
                 columns, referenced = (frozenset(part[index] for part in parts) for index in (2, 3))
                 key = ForeignKey((schema.lower(), name.lower()), columns, referenced, on_update, on_delete)
                 for parent in {part[:2] for part in parts}:
-                    self.children.setdefault((parent[0].lower(), parent[1].lower()), set()).add(key)
-                    if parent not in seen and self._columns(table, *parent):
+                    found.foreign_keys.append(((parent[0].lower(), parent[1].lower()), key))
+                    if parent not in seen and self._columns(table, found, *parent):
                         pending.append(parent)
                     seen.add(parent)
         if seen:
@@ -286,7 +314,16 @@ class Catalog:
             text = (
                 f"the server does not log cascades, so {table} is flushed when one can start from {parents}"
             )
-            self.problems.append(Problem(text, is_note=True))
+            found.problems.append(Problem(text, is_note=True))
+
+
+def is_missing(database: Database, schema: str, name: str) -> bool:
+    """False also if the user has no right to know."""
+    try:
+        database.query(f"SHOW CREATE TABLE {_quoted(schema)}.{_quoted(name)}")
+    except pymysql.Error as error:
+        return error.args[0] in _MISSING
+    return False
 
 
 def _column(definition: Definition) -> Column:

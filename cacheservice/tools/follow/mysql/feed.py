@@ -21,6 +21,7 @@ from cacheservice.tools.follow.mysql.catalog import (
 )
 from cacheservice.tools.follow.mysql.database import Database, Stream, connection_parameters, position_of
 from cacheservice.tools.follow.mysql.events import HEADER_BYTES
+from cacheservice.tools.follow.mysql.namesakes import Namesakes
 from cacheservice.tools.follow.mysql.reach import Reach
 from cacheservice.tools.follow.problems import Problem
 from cacheservice.tools.follow.source import INDIRECT, CannotFollow
@@ -62,7 +63,8 @@ class MysqlSource:
 
     def other_problems(self, tables: Sequence[Table]) -> list[Problem]:
         with closing(Database(self._parameters)) as database:
-            return [*setting_problems(database), *Catalog(database, tables).problems]
+            roster = Namesakes(database, tables).roster
+            return [*setting_problems(database), *roster.problems, *Catalog(database, roster.tables).problems]
 
     def locate(self) -> tuple[str, list[Problem]]:
         with closing(Database(self._parameters)) as database:
@@ -70,7 +72,7 @@ class MysqlSource:
 
     def column_kinds(self, tables: Sequence[Table]) -> Kinds:
         with closing(Database(self._parameters)) as database:
-            return Catalog(database, tables).kinds
+            return Catalog(database, Namesakes(database, tables).roster.tables).kinds
 
     @contextmanager
     def open(self, tables: Sequence[Table]) -> Iterator[MysqlFeed]:
@@ -89,7 +91,6 @@ class MysqlFeed:
         self, database: Database, replica: Database, tables: Sequence[Table], read_reach: Callable[[], Reach]
     ) -> None:
         self._database = database
-        self._tables = tables
         self._check_server()
         self.history = self.server = database.identify()
         if replica.identify() != self.history:
@@ -100,10 +101,17 @@ class MysqlFeed:
         self.retained_bytes = 0
         self._unstreamed = [_EARLIER] if database.is_mariadb else list(database.unfinished_gtids())
         """Transactions that may have been logged before the start, and were not visible yet."""
+        self._namesakes = Namesakes(database, tables)
+        catalog = Catalog(database, self.tables)
         self._stream = Stream(replica, file, offset)
-        catalog = Catalog(database, tables)
-        self._backlog = Backlog(file, offset, catalog, self.end(), read_reach, is_mariadb=database.is_mariadb)
+        self._backlog = Backlog(
+            file, offset, catalog, self.end(), self._namesakes, read_reach, is_mariadb=database.is_mariadb
+        )
         self._setting_problems: list[Problem] = []
+
+    @property
+    def tables(self) -> Sequence[Table]:
+        return self._namesakes.roster.tables
 
     @property
     def position(self) -> int:
@@ -119,7 +127,7 @@ class MysqlFeed:
 
     @property
     def problems(self) -> list[Problem]:
-        return self._setting_problems + self._backlog.catalog.problems
+        return self._setting_problems + self._namesakes.roster.problems + self._backlog.catalog.problems
 
     @property
     def column_kinds(self) -> Kinds:
@@ -145,9 +153,14 @@ class MysqlFeed:
         else:
             unfinished = database.unfinished_gtids()
             visible = backlog.take(lambda each: each.gtid not in unfinished)
-        if any(each.changes_catalog for each in visible):
+        if any(each.changes_catalog or each.changes_roster for each in visible):
             self._flush_unstreamed(migrations)
-            backlog.replace_catalog(Catalog(database, self._tables), self.end(), visible)
+            if any(each.changes_roster for each in visible):
+                self._namesakes.update()
+            stale = {table for each in visible for table in each.stale}
+            backlog.replace_catalog(
+                Catalog(database, self.tables, backlog.catalog, stale), self.end(), visible
+            )
         return [*visible, migrations, backlog.recheck()]
 
     def end(self) -> int:

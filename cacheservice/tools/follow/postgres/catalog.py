@@ -130,8 +130,8 @@ ORDER BY depth, c.oid
 """
 
 _FINGERPRINTS = """
-WITH RECURSIVE tree(number, oid, has_children, version) AS (
-    SELECT number, c.oid, relhassubclass, concat_ws(' ', c.xmin, (
+WITH RECURSIVE tree(number, oid, schema, has_children, version) AS (
+    SELECT number, c.oid, n.oid, relhassubclass, concat_ws(' ', c.xmin, (
         SELECT string_agg(concat_ws(' ', a.xmin, ARRAY(
             SELECT e.xmin::text FROM pg_enum e WHERE enumtypid IN (t.oid, typelem, typbasetype) ORDER BY e.oid
         ), (SELECT oid FROM pg_attrdef WHERE adrelid = attrelid AND adnum = attnum)), ' ' ORDER BY attnum)
@@ -141,21 +141,55 @@ WITH RECURSIVE tree(number, oid, has_children, version) AS (
     JOIN pg_namespace n ON nspname = schema
     JOIN pg_class c ON relnamespace = n.oid AND relname = name
   UNION ALL
-    SELECT number, c.oid, relhassubclass, concat_ws(' ', c.xmin, i.xmin)
+    SELECT number, c.oid, relnamespace, relhassubclass, concat_ws(' ', c.xmin, i.xmin)
     FROM tree JOIN pg_inherits i ON inhparent = tree.oid JOIN pg_class c ON c.oid = inhrelid
     WHERE has_children
 )
 SELECT number, concat_ws(
-    ' ', sum(hashtextextended(concat_ws(' ', tree.oid, version, x.xmin), 0)),
-    (
-        SELECT sum(hashtextextended(concat_ws(' ', oid, version), 0)) FROM (
-            SELECT oid, xmin FROM pg_publication UNION ALL SELECT oid, xmin FROM pg_publication_rel
-            UNION ALL SELECT oid, xmin FROM pg_publication_namespace
-        ) publications(oid, version)
-    )
+    ' ', sum(hashtextextended(concat_ws(' ', tree.oid, version, x.xmin, ARRAY(
+        SELECT concat(oid, ' ', xmin) FROM pg_publication_rel WHERE prrelid = tree.oid ORDER BY oid
+    ), ARRAY(
+        SELECT concat(oid, ' ', xmin) FROM pg_publication_namespace WHERE pnnspid = schema ORDER BY oid
+    )), 0)),
+    (SELECT sum(hashtextextended(concat(oid, ' ', xmin), 0)) FROM pg_publication)
 )
 FROM tree LEFT JOIN pg_index x ON indrelid = tree.oid AND (indisprimary OR indisreplident) GROUP BY number
 """
+
+_NAMESAKES = """
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+WHERE relname = %s AND relkind IN ('r', 'p', 'v', 'm', 'f') AND NOT relispartition
+    AND NOT starts_with(nspname, 'pg_') AND nspname <> 'information_schema'
+"""
+
+
+class Namesake(NamedTuple):
+    """A table or a view of a given name in some schema."""
+
+    is_table: bool
+    version: str
+    """Changes with most migrations."""
+
+
+def read_namesakes(database: Database, name: str) -> dict[str, Namesake]:
+    """Returns them by schema."""
+    columns = "nspname, relkind IN ('r', 'p') AS is_table, concat(c.oid, ' ', c.xmin)"
+    return {
+        schema: Namesake(*rest) for schema, *rest in database.query(f"SELECT {columns} {_NAMESAKES}", name)
+    }
+
+
+def digest_namesakes(database: Database, name: str) -> str:
+    """Returns a text that changes with the result of `read_namesakes`."""
+    digest = "sum(hashtextextended(concat_ws(' ', nspname, c.oid, c.xmin), 0))"
+    return str(database.query(f"SELECT {digest} {_NAMESAKES}", name)[0][0])
+
+
+def have_parents(database: Database, oids: list[int]) -> bool:
+    """Whether one of the tables is a partition or a child."""
+    return bool(
+        database.query("SELECT 1 AS one FROM pg_inherits WHERE inhrelid = ANY(%s::oid[]) LIMIT 1", oids)
+    )
 
 
 def read_fingerprints(database: Database, tables: Sequence[Table]) -> dict[Table, str]:

@@ -113,13 +113,13 @@ def write_problems(database: Database) -> Iterator[Problem]:
 
 def spelling_problems(database: Database, table: Table, root: Definition) -> Iterator[Problem]:
     for field in fields_of(table):
-        if column := root.columns.get(field.column):
+        if (column := root.columns.get(field.column)) and not column.is_fixed_size:
             ignored = ["case"] if database.query(_CITEXT, root.oid, field.column) else []
             if database.query(_NONDETERMINISTIC, root.oid, field.column):
                 ignored.append("some differences, such as accents or case")
             if column.type == "bpchar":
                 ignored.append("trailing spaces")
-            yield from collation_problems(table, field, ignored)
+            yield from collation_problems(table.group, field, ignored)
 
 
 def server_problems(database: Database, publication: str) -> Iterator[Problem]:

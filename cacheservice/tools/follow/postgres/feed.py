@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import time
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
 from typing import Final
@@ -17,7 +17,8 @@ from cacheservice.tools.follow.kinds import Kinds
 from cacheservice.tools.follow.mapping import Table
 from cacheservice.tools.follow.postgres import checks
 from cacheservice.tools.follow.postgres.backlog import Backlog, Snapshot
-from cacheservice.tools.follow.postgres.catalog import Column, Definition, read_catalog, read_fingerprints
+from cacheservice.tools.follow.postgres.catalog import Column, Definition, have_parents, read_catalog
+from cacheservice.tools.follow.postgres.changes import CatalogChanges
 from cacheservice.tools.follow.postgres.database import Database, Stream, connection_parameters, libpq_url
 from cacheservice.tools.follow.postgres.kinds import kinds_in, read_kinds
 from cacheservice.tools.follow.problems import Problem
@@ -66,19 +67,21 @@ class PostgresSource:
         with closing(Database(self._parameters)) as database:
             if database.version < _MIN_VERSION:
                 return []
-            problems = []
-            for table, tree in read_catalog(database, tables, self._publication).items():
+            roster = CatalogChanges(database, tables).roster
+            problems = roster.problems
+            for table, tree in read_catalog(database, roster.tables, self._publication).items():
                 problems += checks.table_problems(table, tree, self._publication, database.version)
                 problems += checks.spelling_problems(database, table, tree[0]) if tree else []
             lasting, deadline = set(database.running_xids()), time.monotonic() + PATIENCE_SECONDS
             while lasting and time.monotonic() < deadline:
                 time.sleep(PATIENCE_SECONDS / 20)
                 lasting.intersection_update(database.running_xids())
+            problems = list(dict.fromkeys(problems))
             return problems + [checks.transaction_problem(database, xid, _SLOT_WAITS) for xid in lasting]
 
     def column_kinds(self, tables: Sequence[Table]) -> Kinds:
         with closing(Database(self._parameters)) as database:
-            return read_kinds(database, tables)
+            return read_kinds(database, CatalogChanges(database, tables).roster.tables)
 
     @contextmanager
     def open(self, tables: Sequence[Table]) -> Iterator[PostgresFeed]:
@@ -94,7 +97,6 @@ class PostgresFeed:
     ) -> None:
         self._database = database
         self._stream = stream
-        self._tables = tables
         self._publication = publication
         self._max_wal = max_wal
         self._check_server()
@@ -108,13 +110,18 @@ class PostgresFeed:
         self.column_kinds: Kinds = {}
         self._backlog = Backlog(self.start)
         self._polled: Snapshot | None = None
-        self._fingerprints: dict[Table, str] = {}
+        self._changes = CatalogChanges(database, tables)
+        self._is_first = True
         self._catalog: dict[Table, list[Definition]] = {}
         self._versions: dict[Table, str] = {}
         self._problems: dict[Table, list[Problem]] = {}
         self._unstreamed_tables: set[Table] = set()
         self._early_writers: dict[Table, list[int]] = {}
         """Open transactions that may have written to a table before it was published."""
+
+    @property
+    def tables(self) -> Sequence[Table]:
+        return self._changes.roster.tables
 
     @property
     def position(self) -> int:
@@ -130,7 +137,7 @@ class PostgresFeed:
 
     @property
     def problems(self) -> list[Problem]:
-        return [problem for each in self._problems.values() for problem in each]
+        return self._changes.roster.problems + [one for each in self._problems.values() for one in each]
 
     def receive(self, until: float, skipped: Container[Table]) -> bool:
         self._backlog.skipped = skipped
@@ -148,8 +155,11 @@ class PostgresFeed:
     def take_visible(self) -> list[Transaction]:
         visible, migrations = self._backlog.take_visible(self._database.snapshot()), Transaction()
         # A flush must cover the labels that an enum has gained since the last poll.
-        if any(each.held or _flushes(each) for each in visible):
-            self._refresh_catalog(migrations)
+        flushed = {table for each in visible for table in _flushed(each)}
+        held = [oid for each in visible for oid in each.held]
+        if flushed or held:
+            has_new_partition = held and have_parents(self._database, held)
+            self._refresh_catalog(migrations, self.tables if has_new_partition else flushed)
             for each in visible:
                 self._backlog.release_held(each)
         return [*visible, migrations]
@@ -172,8 +182,8 @@ class PostgresFeed:
             if all(map(snapshot.sees, xids)):
                 changes.gradual_flushes[table] = "gap"
                 del self._early_writers[table]
-        if has_commits:
-            self._refresh_catalog(changes)
+        if (suspects := self._changes.take_turn(has_commits=has_commits)) or has_commits:
+            self._refresh_catalog(changes, suspects)
         for table in self._unstreamed_tables:
             if has_commits or any(
                 each.kind in "fv" for each in self._catalog[table]
@@ -217,22 +227,26 @@ class PostgresFeed:
         except LockNotAvailable:
             raise CannotFollow("a slot cannot be created until an open transaction has ended") from None
 
-    def _refresh_catalog(self, changes: Transaction) -> None:
-        fingerprints = read_fingerprints(self._database, self._tables)
-        changed = [table for table, text in fingerprints.items() if self._fingerprints.get(table) != text]
-        if not changed:
+    def _refresh_catalog(self, changes: Transaction, suspects: Iterable[Table]) -> None:
+        changed = self._changes.find(suspects)
+        is_first, self._is_first = self._is_first, False
+        gone = self._catalog.keys() - set(self.tables)
+        if not (changed or gone):
             return
-        self._fingerprints = fingerprints
+        for table in gone:
+            self._forget(table)
+            changes.flush(table, "schema_change")
+        kinds = {table: each for table, each in self.column_kinds.items() if table not in gone}
         for table, tree in read_catalog(self._database, changed, self._publication).items():
-            if table in self._catalog:
-                self._migrate(table, self._catalog[table], tree, changes)
+            if not is_first:
+                self._migrate(table, self._catalog.get(table, []), tree, changes)
             self._catalog[table] = tree
             self._versions[table] = hashlib.sha256(repr(tree).encode()).hexdigest()
             self._problems[table] = checks.table_problems(
                 table, tree, self._publication, self._database.version
             )
             spellable = self._backlog.columns[table] = checks.spellable_columns(table, tree)
-            self.column_kinds = {**self.column_kinds, table: kinds_in(tree, spellable)}
+            kinds[table] = kinds_in(tree, spellable)
             if table in self._unstreamed_tables:
                 changes.flush(table, "not_streamed")
             self._unstreamed_tables.discard(table)
@@ -242,7 +256,18 @@ class PostgresFeed:
         for table, tree in self._catalog.items():
             for each in tree:
                 by_oid.setdefault(each.oid, []).append(table)
-        self._backlog.tables = by_oid
+        self._backlog.tables, self.column_kinds = by_oid, kinds
+
+    def _forget(self, table: Table) -> None:
+        for each in (
+            self._catalog,
+            self._versions,
+            self._problems,
+            self._early_writers,
+            self._backlog.columns,
+        ):
+            each.pop(table, None)
+        self._unstreamed_tables.discard(table)
 
     def _migrate(
         self, table: Table, old: list[Definition], new: list[Definition], changes: Transaction
@@ -271,8 +296,8 @@ class PostgresFeed:
             changes.gradual_flushes[table] = "column_change"
 
 
-def _flushes(commit: Transaction) -> bool:
-    return bool(commit.flushes) or any(each.prefixes for each in commit.names.values())
+def _flushed(commit: Transaction) -> list[Table]:
+    return [*commit.flushes, *(table for table, each in commit.names.items() if each.prefixes)]
 
 
 def _publication_of(table: Definition) -> object:

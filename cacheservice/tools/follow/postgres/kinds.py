@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Sequence
 from typing import Final
 
 from cacheservice.tools.follow.kinds import ANYTHING, KINDS, ColumnKind, Kinds
@@ -11,11 +11,11 @@ from cacheservice.tools.follow.postgres.catalog import Definition
 from cacheservice.tools.follow.postgres.database import Database
 
 _QUERY: Final = """
-SELECT attname, regexp_replace(typoutput::text, '_?out$', ''), NOT attnotnull AS is_nullable,
+SELECT number, attname, regexp_replace(typoutput::text, '_?out$', ''), NOT attnotnull AS is_nullable,
     ARRAY(SELECT enumlabel::text FROM pg_enum WHERE enumtypid IN (t.oid, typbasetype)) AS labels
-FROM pg_namespace n JOIN pg_class c ON relnamespace = n.oid
-JOIN pg_attribute ON attrelid = c.oid JOIN pg_type t ON t.oid = atttypid
-WHERE nspname = %s AND relname = %s
+FROM unnest(%s::name[], %s::name[]) WITH ORDINALITY mapped(schema, name, number)
+JOIN pg_namespace n ON nspname = schema JOIN pg_class c ON relnamespace = n.oid AND relname = name
+JOIN pg_attribute ON attrelid = c.oid AND attname = ANY(%s::name[]) JOIN pg_type t ON t.oid = atttypid
 """
 """A type is named after its output function, which for a domain is that of its base type."""
 
@@ -30,11 +30,10 @@ def kinds_in(tree: list[Definition], spellable: Container[str]) -> dict[str, Col
     return kinds
 
 
-def read_kinds(database: Database, tables: Iterable[Table]) -> Kinds:
-    return {
-        table: {
-            name: ColumnKind(KINDS.get(type_name, "text"), is_nullable, labels)
-            for name, type_name, is_nullable, labels in database.query(_QUERY, table.schema, table.name)
-        }
-        for table in tables
-    }
+def read_kinds(database: Database, tables: Sequence[Table]) -> Kinds:
+    kinds: dict[Table, dict[str, ColumnKind]] = {table: {} for table in tables}
+    schemas, names = [table.schema for table in tables], [table.name for table in tables]
+    columns = sorted({column for table in tables for column in table.columns})
+    for number, name, type_name, is_nullable, labels in database.query(_QUERY, schemas, names, columns):
+        kinds[tables[number - 1]][name] = ColumnKind(KINDS.get(type_name, "text"), is_nullable, labels)
+    return kinds

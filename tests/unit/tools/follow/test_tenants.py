@@ -9,6 +9,8 @@ from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.tombstones.filtered import covers_key
 from cacheservice.tools.follow.coverage import Coverage
 from cacheservice.tools.follow.mapping import Table, parse_mapping
+from cacheservice.tools.follow.problems import pattern_problems
+from cacheservice.tools.follow.roster import Roster
 from cacheservice.tools.follow.sample import Reach
 from cacheservice.tools.follow.transactions import Transaction
 
@@ -40,6 +42,34 @@ def test_a_column_names_the_tenant() -> None:
     assert Reach({table: {}}).includes(A.key("page:1"), [A.tag("team:1")])
 
 
+@pytest.mark.parametrize(
+    ("option", "tenants", "problems"),
+    [
+        ('"t_*"', {"t_a": "a"}, 1),
+        ('"*"', {"t_a": "t_a", "t_": "t_", "old": "old"}, 0),
+        ('{ "t_*" = "org-*", old = 7, t_ = "x", t_test = "y" }', {"t_a": "org-a", "old": "7"}, 0),
+    ],
+)
+def test_a_pattern_names_the_tenants(option: str, tenants: dict[str, str], problems: int) -> None:
+    mapping = (
+        f'exclude_schemas = "*test"{USERS}tenant_schemas = {option}\n[tables."own.users"]\nkeys = ["a:"]'
+    )
+    roster = Roster(parse_mapping(mapping))
+    found = dict.fromkeys(["t_a", "t_", "old", "t_test", "own"], True)
+    roster.update(roster.groups[0], found)
+    named = {"t_": "x", "t_test": "y"} if "old" in option else {}
+    assert {each.schema: each.templates[0].tenant for each in roster.tables} == tenants | named | {
+        "own": None
+    }
+    assert len(roster.problems) == problems
+
+
+def test_a_shared_prefix_that_is_a_pattern_fails_the_check() -> None:
+    tables = parse_mapping(USERS.replace('"count:"', '"plan:*"') + 'tenant_schemas = ["a", "b"]')
+    [problem] = pattern_problems(tables)
+    assert problem.text.startswith("shared: 'plan:*' is a prefix")
+
+
 def test_a_row_without_a_tenant_invalidates_for_all() -> None:
     [table] = parse_mapping(USERS + 'tenant_column = "org"')
     (change := Transaction()).add(table, [{"id": "7", "team": "1", "org": None}])
@@ -64,6 +94,41 @@ def test_a_schema_names_the_tenant() -> None:
         ('tags = ["t"]\ntagged_prefixes = ["a:b:"]\ntenant_column = "org"', "must end at their namespace"),
         ('keys = ["a:{id}"]\ntenant_column = "org"\ntenant_schemas = ["a"]', "either"),
         ('keys = ["a:{id}"]\ntenant_schemas = { a = "" }', "the name of a tenant"),
+        ('tags = ["users"]\ntenant_schemas = "*"', "tagged_prefixes must list"),
+        ('keys = ["a:{id}"]\nshared = ["a:"]', "before the first section"),
+        ('keys = ["a:{id}"]\nexclude_schemas = ["a"]', "needs tenant_schemas"),
+        ('keys = ["a:{id}"]\ntenant_schemas = "*"\nexclude_schemas = ["a%"]', "exclude_schemas: 'a%'"),
+        *(
+            (f'keys = ["a:{{id}}"]\ntenant_column = {value}', "tables.users: tenant_column must")
+            for value in [
+                '""',
+                '"{}"',
+                '"{{org}}"',
+                '"${org}"',
+                '"%s"',
+                '"a}{b"',
+                '"org:x"',
+                '"org!r"',
+                "7",
+                '["org"]',
+            ]
+        ),
+        *(
+            (f'keys = ["a:{{id}}"]\ntenant_schemas = {value}', "tables.users: tenant_schemas")
+            for value in [
+                '""',
+                "[]",
+                "[7]",
+                "true",
+                '"t_%"',
+                '"t_.*"',
+                '"t_{id}"',
+                '"a,b"',
+                '"*_*"',
+                '{"t_*"="a"}',
+                "{a=[]}",
+            ]
+        ),
     ],
 )
 def test_a_mapping_that_would_miss_entries_is_refused(options: str, advice: str) -> None:
