@@ -133,7 +133,7 @@ export class KeyvStore extends EventEmitter {
 
   /** @internal Whatever the work asks of the store is for this tenant. */
   within<T>(names: Names, work: () => T): T {
-    return this.#began.run(names, work);
+    return this.#began.getStore() === names ? work() : this.#began.run(names, work);
   }
 
   /** @internal Whether the key is shared, or there is a tenant. */
