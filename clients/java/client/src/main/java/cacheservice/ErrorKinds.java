@@ -68,7 +68,7 @@ record ErrorKinds(List<ErrorClassifier> classifiers) {
   private ErrorKind ask(Throwable error, boolean frameworks) {
     for (var classifier : classifiers) {
       var kind = classifier.isOfFramework() == frameworks ? classifier.classify(error) : null;
-      if (kind != null) return kind;
+      if (kind != null && kind != ERROR_KIND_UNSPECIFIED && kind != UNRECOGNIZED) return kind; // A node must be told a kind.
     }
     return null;
   }

@@ -1,5 +1,6 @@
 package cacheservice;
 
+import java.util.Collection;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.logging.Logger;
@@ -18,6 +19,13 @@ public final class Log {
   static void warn(String topic, String message) {
     Long minute = System.nanoTime() / 60_000_000_000L;
     if (!minute.equals(MINUTES.put(topic, minute))) LOGGER.warning(printable(message));
+  }
+
+  /** Questions the prefixes of an option that look like patterns. They stay valid, since a key may contain an asterisk. */
+  static void warnOfPatterns(String option, Collection<String> prefixes) {
+    for (var prefix : prefixes) {
+      if (prefix.contains("*")) LOGGER.warning(option + " takes prefixes and no patterns, so the * in " + quoted(prefix) + " matches only itself");
+    }
   }
 
   /** Returns a key for a message. Keys contain users' input, which must not forge lines or steer a terminal. */

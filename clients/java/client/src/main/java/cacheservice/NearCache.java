@@ -42,6 +42,7 @@ public final class NearCache {
 
   public static NearCache of(Collection<String> prefixes) {
     if (prefixes.size() > MAX_PREFIXES) throw new InvalidArgument("a near cache takes at most " + MAX_PREFIXES + " prefixes, got " + prefixes.size());
+    Log.warnOfPatterns("NearCache.of", prefixes);
     return new NearCache(true, List.copyOf(prefixes), 0);
   }
 

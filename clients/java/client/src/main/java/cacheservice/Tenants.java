@@ -61,13 +61,14 @@ public final class Tenants {
         throw new InvalidArgument("each of shared must be a prefix without '@', such as 'plan:', got " + Log.quoted(prefix));
       }
     }
+    Log.warnOfPatterns("Tenants.shared", prefixes.stream().filter(prefix -> !shared.contains(prefix)).toList());
     return new Tenants(source, binding, Stream.concat(shared.stream(), prefixes.stream()).distinct().toList());
   }
 
   public List<String> sharedPrefixes() { return shared; }
 
   /** Returns a copy whose tenant is always this one. */
-  public Tenants fixedTo(Object tenant) { return of(() -> tenant).shared(shared); }
+  public Tenants fixedTo(Object tenant) { return new Tenants(() -> tenant, (same, task) -> task.run(), shared); }
 
   /** The scope of the current tenant. */
   public Scope scope() { return new Scope(this, source.get()); }

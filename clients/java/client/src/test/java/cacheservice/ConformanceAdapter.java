@@ -197,6 +197,14 @@ public class ConformanceAdapter {
     Context.current().addListener(stop, Runnable::run);
     var end = loaded.join();
     Context.current().removeListener(stop);
+    try {
+      return outcome(end);
+    } finally {
+      if (end.has("becomes")) TENANT.set(end.text("becomes"));
+    }
+  }
+
+  static JsonElement outcome(Request end) throws Exception {
     if (end.has("error")) throw errorOf(end.text("error_kind"), end.text("error"));
     if (end.is("unencodable")) return UNENCODABLE;
     if (!end.has("nested")) return end.value();

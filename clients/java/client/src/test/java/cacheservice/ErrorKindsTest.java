@@ -57,6 +57,12 @@ class ErrorKindsTest {
     assertEquals(ERROR_KIND_OUTAGE, new ErrorKinds(List.of(new Outages(false))).of(wrapped));
   }
 
+  @Test void aClassifierThatNamesNoKindLeavesTheErrorToTheOthers() {
+    var kinds = new ErrorKinds(List.of(error -> ERROR_KIND_UNSPECIFIED));
+    assertEquals(ERROR_KIND_OTHER, kinds.of(new IllegalStateException()));
+    assertEquals(ERROR_KIND_OUTAGE, kinds.of(new SQLException("", "08006")));
+  }
+
   private static ServerSocket serving(String response) throws IOException {
     var server = new ServerSocket(0, 5, InetAddress.getByName("127.0.0.1"));
     CompletableFuture.runAsync(() -> {

@@ -13,6 +13,8 @@ import io.grpc.Context;
 import java.time.DayOfWeek;
 import java.util.*;
 import java.util.concurrent.CompletionException;
+import java.util.concurrent.ConcurrentLinkedQueue;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
 import org.junit.jupiter.api.*;
 
@@ -76,6 +78,40 @@ class TenantsTest {
       assertEquals(name, cache.get(key + ":next", TEXT.codec()));
     }
     assertNull(PLAIN.getOrLoadAsync(key, TEXT, () -> completedFuture(TENANT.get())).join(), "a thread of the client has kept a tenant");
+  }
+
+  @Test void aResultBelongsToTheTenantForWhichItsCallBegan() {
+    var source = new AtomicReference<>("acme");
+    var cache = PLAIN.withTenants(Tenants.of(source::get));
+    cache.getOrLoad(key, TEXT, () -> source.getAndSet("globex"));
+    source.set("acme");
+    cache.getOrLoadAsync(key + ":later", TEXT, () -> completedFuture(source.getAndSet("globex"))).join();
+    var keys = List.of(key, key + ":later");
+    assertEquals(List.of("acme", "acme"), List.copyOf(cache.forTenant("acme").getAll(keys, TEXT.codec()).values()));
+    assertEquals(Map.of(), cache.forTenant("globex").getAll(keys, TEXT.codec()));
+  }
+
+  @Test void aDeletionWithoutATenantIsAnError() {
+    var cache = PLAIN.forTenant(null);
+    assertThrows(InvalidArgument.class, () -> cache.delete(key));
+    assertThrows(InvalidArgument.class, () -> cache.deleteAsync(key));
+    assertThrows(InvalidArgument.class, () -> cache.deleteAll(List.of(key)));
+    assertThrows(InvalidArgument.class, () -> cache.invalidateTag(key));
+    assertThrows(InvalidArgument.class, () -> cache.invalidatePrefix(key));
+    assertThrows(InvalidArgument.class, () -> cache.invalidateTenant(null));
+  }
+
+  @Test void aPrefixThatLooksLikeAPatternIsQuestionedOnce() {
+    var warnings = new ConcurrentLinkedQueue<String>();
+    var before = Log.LOGGER.getFilter();
+    Log.LOGGER.setFilter(record -> !record.getMessage().contains("plan:*") || !warnings.add(record.getMessage()));
+    try {
+      PLAIN.withTenants(Tenants.of(TENANT).shared("plan:*").shared("price:")).forTenant("acme");
+      NearCache.of("plan:*");
+    } finally {
+      Log.LOGGER.setFilter(before);
+    }
+    assertEquals(List.of("Tenants.shared", "NearCache.of"), warnings.stream().map(each -> each.split(" ")[0]).toList());
   }
 
   @Test void aContextFollowsALoad() throws Exception {

@@ -5,6 +5,7 @@ import static org.junit.jupiter.api.Assertions.*;
 
 import cacheservice.CacheClient;
 import cacheservice.Fixtures;
+import cacheservice.Tenants;
 import conformance.Answer;
 import conformance.Ask;
 import conformance.CatalogGrpc;
@@ -16,31 +17,45 @@ import java.net.InetSocketAddress;
 import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.*;
 
 /** Each response is the number of handlers that have run so far. */
 @Timeout(value = 60, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
 class TenantHeaderTest extends CatalogGrpc.CatalogImplBase {
   final CacheClient cache = Fixtures.client();
-  final ResponseCacheInterceptor caching = ResponseCacheInterceptor.builder(cache, Ask.getDescriptor().getFile()).tenantHeader("x-tenant").build();
+  final AtomicReference<String> source = new AtomicReference<>();
+  ResponseCacheInterceptor caching;
   final AtomicInteger runs = new AtomicInteger();
   final Ask ask = Ask.newBuilder().setId(UUID.randomUUID().toString()).build();
   Server server;
   ManagedChannel channel;
 
-  @Override public void get(Ask request, StreamObserver<Answer> response) { respond(response, "" + runs.incrementAndGet()); }
+  @Override public void get(Ask request, StreamObserver<Answer> response) {
+    source.set("globex");
+    respond(response, "" + runs.incrementAndGet());
+  }
+
   @Override public void search(Ask request, StreamObserver<Answer> response) { get(request, response); }
   @Override public void update(Ask request, StreamObserver<Answer> response) { get(request, response); }
 
-  @BeforeEach void start() throws Exception {
+  @BeforeEach void start() throws Exception { serve(ResponseCacheInterceptor.builder(cache, Ask.getDescriptor().getFile()).tenantHeader("x-tenant")); }
+
+  void serve(ResponseCacheInterceptor.Builder builder) throws Exception {
+    caching = builder.build();
     server = NettyServerBuilder.forAddress(new InetSocketAddress("127.0.0.1", 0)).addService(this).intercept(caching).build().start();
     channel = Grpc.newChannelBuilder("127.0.0.1:" + server.getPort(), InsecureChannelCredentials.create()).build();
   }
 
-  @AfterEach void stop() {
+  void stopServer() {
     channel.shutdownNow();
     server.shutdownNow();
     caching.close();
+  }
+
+  @AfterEach void stop() {
+    stopServer();
     cache.close();
   }
 
@@ -72,6 +87,20 @@ class TenantHeaderTest extends CatalogGrpc.CatalogImplBase {
       assertEquals(before + 4, runs.get());
     }
     assertEquals(List.of("1", "2"), read("acme"));
+  }
+
+  @Test void aHandlerThatChangesTheTenantStoresAndInvalidatesForItsCaller() throws Exception {
+    stopServer();
+    serve(ResponseCacheInterceptor.builder(cache.withTenants(Tenants.of(source::get)), Ask.getDescriptor().getFile()));
+    assertEquals(List.of("1", "2", "1"), Stream.of("acme", "globex", "acme").map(this::getAs).toList());
+    source.set("acme");
+    stub().update(ask);
+    assertEquals(List.of("2", "4"), Stream.of("globex", "acme").map(this::getAs).toList());
+  }
+
+  String getAs(String tenant) {
+    source.set(tenant);
+    return stub().get(ask).getText();
   }
 
   @Test void theHeaderMustBeText() {
