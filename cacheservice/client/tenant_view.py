@@ -6,9 +6,10 @@ when it is called, and passes on whatever the client returns: a coroutine, or th
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import replace
 from itertools import filterfalse
 from typing import Any, NoReturn
@@ -27,8 +28,17 @@ from cacheservice.client.values.values import Values
 from cacheservice.driver.v1 import driver_pb2
 
 
+def _with_functions(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Gives a method the caller's scope, and lets its loader or writer run for the same tenant."""
+
+    def call(view: TenantView, /, *arguments: Any, **options: Any) -> Any:
+        return view._as_called(lambda scope: method(view, scope, *arguments, **options))  # noqa: SLF001
+
+    return call
+
+
 class TenantView:
-    """Comes before a client's class among the bases of its view, which adds the first four methods."""
+    """Comes before a client's class among the bases of its view, which adds the first five methods."""
 
     __slots__ = ()
     plain: Any
@@ -41,6 +51,10 @@ class TenantView:
 
     def _without_tenant(self, keys: Iterable[str], read: Callable[[], Any] | None = None) -> Any:
         """Counts reads of the keys as uncached, and makes the client's call `read`, if there is one."""
+        raise NotImplementedError
+
+    def _as_called(self, call: Callable[[Scope], Any]) -> Any:
+        """Makes a call that runs the application's functions, which may ask for the tenant themselves."""
         raise NotImplementedError
 
     def _host(self) -> Any:
@@ -151,20 +165,23 @@ class TenantView:
 
     # Loading
 
-    def get_or_load(self, key: str, loader: Any, *, tags: Iterable[str] = (), **options: Any) -> Any:
+    @_with_functions
+    def get_or_load(
+        self, scope: Scope, key: str, loader: Any, *, tags: Iterable[str] = (), **options: Any
+    ) -> Any:
         check_callable(loader)
-        scope = self.tenants.scope()
         if scope.has(key):
             stored, options["tags"] = scope.key(key), scope.tags(tags, key)
         else:
             stored, options["cache_if"] = throwaway_key(key), WITHOUT_TENANT
         return self.plain.get_or_load(stored, lambda _: loader(key), **options)
 
+    @_with_functions
     def get_or_load_many(
-        self, keys: Iterable[str], loader: Any, *, tags: Iterable[str] = (), **options: Any
+        self, scope: Scope, keys: Iterable[str], loader: Any, *, tags: Iterable[str] = (), **options: Any
     ) -> Any:
         check_callable(loader)
-        scope, wanted = self.tenants.scope(), distinct(keys)
+        wanted = distinct(keys)
         if all(map(scope.has, wanted)):
             spell, options["tags"] = scope.key, scope.tags(tags, *wanted)
         else:
@@ -182,9 +199,12 @@ class TenantView:
         found = self.plain.get_or_load_many(names, load, **options)
         return self._then(found, lambda values: {names[each]: value for each, value in values.items()})
 
-    def warm(self, keys: Iterable[str], loader: Any, *, tags: Iterable[str] = (), **options: Any) -> Any:
+    @_with_functions
+    def warm(
+        self, scope: Scope, keys: Iterable[str], loader: Any, *, tags: Iterable[str] = (), **options: Any
+    ) -> Any:
         check_iterable("keys", keys)
-        scope, tags = self.tenants.scope(), checked_texts("tags", tags, "tag")
+        tags = checked_texts("tags", tags, "tag")
 
         def stored(key: str) -> str:
             scope.tags(tags, key)
@@ -203,11 +223,11 @@ class TenantView:
     def _cached_as(self, key: str, options: CachingOptions) -> tuple[str, CachingOptions]:
         return stored_load(self.tenants.scope(), checked_key(key), options)
 
+    @_with_functions
     def write_through(
-        self, key: str, value: Any, writer: Any, *, tags: Iterable[str] = (), **options: Any
+        self, scope: Scope, key: str, value: Any, writer: Any, *, tags: Iterable[str] = (), **options: Any
     ) -> Any:
         check_callable(writer)
-        scope = self.tenants.scope()
         options["tags"] = scope.tags(tags, key)
         return self.plain.write_through(scope.key(key), value, lambda _, each: writer(key, each), **options)
 
@@ -242,7 +262,20 @@ class TenantView:
             )  # A sorted set's `entries` must use `get_many`: nodes know no tenants.
             return type(sample)(host, stored, *arguments)
 
-        return TenantCollection(sample, self.tenants, handle, self._without_tenant)
+        return TenantCollection(sample, self.tenants, handle, self._without_tenant, self._as_called)
+
+
+async def awaited_as(
+    tenants: Tenants | Scope, scope: Scope, context: Context, call: Callable[[Scope], Any]
+) -> Any:
+    """Awaits a call in its caller's context if the tenant has changed since, as when `gather` follows a loop.
+
+    If that context does not bring the tenant back, the call has none.
+    """
+    if tenants.scope().mark == scope.mark:
+        return await call(scope)
+    is_known = context.run(tenants.scope).mark == scope.mark
+    return await asyncio.create_task(call(scope if is_known else Scope(None, scope.shared)), context=context)
 
 
 def stored_load(scope: Scope, key: str, options: CachingOptions) -> tuple[str, CachingOptions]:

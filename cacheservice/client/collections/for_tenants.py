@@ -29,9 +29,10 @@ class TenantCollection:
         tenants: Tenants | Scope,
         handle: Callable[[Scope, str], Any],
         without_tenant: Callable[[list[str], Callable[[], Any]], Any],
+        as_called: Callable[[Callable[[Scope], Any]], Any],
     ) -> None:
-        """`without_tenant` is the view's method that counts a read as uncached."""
-        self._without_tenant = without_tenant
+        """The last two are the view's methods of these names."""
+        self._without_tenant, self._as_called = without_tenant, as_called
         self.key: str = sample.key
         self._kind, self._tenants, self._handle = type(sample), tenants, handle
 
@@ -47,8 +48,10 @@ class TenantCollection:
         return self._call("__iter__")
 
     def _call(self, method: str, /, *arguments: Any, **options: Any) -> Any:
-        scope = self._tenants.scope()
+        call = partial(self._call_as, method, arguments, options)
+        return self._as_called(call) if method == "get_or_load" else call(self._tenants.scope())
 
+    def _call_as(self, method: str, arguments: tuple[Any, ...], options: dict[str, Any], scope: Scope) -> Any:
         def stored(key: str) -> str:
             return scope.key(key) if scope.has(key) or method not in _READS else throwaway_key(key)
 

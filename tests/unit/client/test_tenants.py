@@ -105,6 +105,45 @@ async def test_callers_see_their_own_keys(cache: Client) -> None:
         view.scan()
 
 
+async def own_name(field=None):
+    return {field: tenant.get().encode()} if field else tenant.get().encode()
+
+
+LOADS = {
+    "one key": lambda view: view.get_or_load("n:1", lambda _: own_name()),
+    "many keys": lambda view: view.get_or_load_many(["n:1"], lambda _: own_name("n:1")),
+    "warming": lambda view: view.warm(["n:1"], lambda _: own_name()),
+    "a hash": lambda view: view.hash("n:1").get_or_load(lambda _: own_name("field")),
+}
+
+
+@pytest.mark.parametrize("load", LOADS)
+async def test_a_load_that_is_awaited_later_runs_for_the_tenant_of_its_call(cache, load):
+    view, calls = cache.with_tenants(TENANTS), []
+    for name in "ab":
+        with acting_for(name):
+            calls.append(LOADS[load](view))
+    with acting_for("c"):
+        await asyncio.gather(*calls)
+    for name in "ab":
+        key = Scope(name).key("n:1")
+        assert await (cache.hash(key).get("field") if load == "a hash" else cache.get(key)) == name.encode()
+
+
+async def test_a_load_whose_tenant_cannot_be_brought_back_stores_nothing(cache):
+    current = ["a"]
+    view = cache.with_tenants(Tenants(lambda: current[0]))
+    call = view.get_or_load("n:1", lambda _: asyncio.sleep(0, current[0].encode()))
+    current[0] = "b"
+    assert await call == b"b"
+    assert [each async for each in cache.scan()] == []
+
+
+def test_a_shared_prefix_that_looks_like_a_pattern_is_questioned(caplog):
+    Tenants(tenant, shared=["plan:", "price:*"])
+    assert [each.getMessage().partition(" is ")[0] for each in caplog.records] == ["Tenants: 'price:*'"]
+
+
 async def test_a_cached_function_is_cached_for_each_tenant(cache: Client) -> None:
     view, loads = cache.with_tenants(TENANTS), []
 
