@@ -1402,7 +1402,9 @@ class ScanRequest(_message.Message):
     include_values: _builtins.bool
     """Send the values too."""
     read_only: _builtins.bool
-    """True if the caller will delete nothing because of this scan, as in a backup. Replicas then drop no entries."""
+    """True if the caller will delete nothing because of this scan, as in a backup. Replicas then drop no entries.
+    Without `tags` and `loaded_within_seconds`, `patterns` then also leave running loads alone, and do not list them.
+    """
     loaded_within_seconds: _builtins.float
     """Not 0: a scan with `patterns` may leave out the entries that no loader has stored within so many seconds. For the
     last minute, a node can then usually respond without looking at its other entries.

@@ -320,8 +320,18 @@ class ClusterScan:
         if not request.read_only:
             orphans.before_page(prefix)
         tags, loaded_ms = request.tags[:], decode.loaded_within_ms(request)
+        is_sample = request.read_only and not (tags or loaded_ms)  # The others repeat an invalidation.
         page.following = await listing.fill(
-            page.found, prefix, term, position, rows, self._max_bytes, matches, tags, loaded_ms
+            page.found,
+            prefix,
+            term,
+            position,
+            rows,
+            self._max_bytes,
+            matches,
+            tags,
+            loaded_ms,
+            is_sample=is_sample,
         )
         if not request.read_only:
             await orphans.await_in_flight(prefix)

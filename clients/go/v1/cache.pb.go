@@ -2736,6 +2736,7 @@ type ScanRequest struct {
 	// then have only `key`, may repeat, and may be more than page_size. Not with include_values.
 	Patterns []string `protobuf:"bytes,5,rep,name=patterns,proto3" json:"patterns,omitempty"`
 	// True if the caller will delete nothing because of this scan, as in a backup. Replicas then drop no entries.
+	// Without `tags` and `loaded_within_seconds`, `patterns` then also leave running loads alone, and do not list them.
 	ReadOnly bool `protobuf:"varint,6,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	// Up to 1,000 tags. A scan with `patterns` then ignores those, and finds the readable keys whose entries have one of
 	// the tags. Values with such a tag that are being loaded will not be stored, so it needs the right to invalidate them.

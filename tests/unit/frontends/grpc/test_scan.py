@@ -131,6 +131,8 @@ async def test_patterns_find_entries_and_running_loads_on_all_nodes(
         found.update(entry.key for entry in response.entries)
         request.page_token = response.next_page_token
     assert found == {*loading, *KEYS[7::10]}
+    sample = pb.ScanRequest(prefix="item:", patterns=["*load*"], read_only=True)
+    assert not (await stub.Scan(sample)).entries
     for invalid in (pb.ScanRequest(patterns=["*"] * 5), pb.ScanRequest(patterns=["*"], page_token="x")):
         with pytest.raises(grpc.aio.AioRpcError, match="INVALID_ARGUMENT"):
             await stub.Scan(invalid)
