@@ -304,6 +304,11 @@ final class CacheserviceCache implements Cache {
   public void put(Object key, Object value) {
     String spelled = spell(scope(), key);
     Transaction transaction = transaction();
+    if (hasTenants() && PinnedCache.isDeferredWithoutPin()) {
+      countUncached(spelled, value, Uncached.NO_TENANT);
+      evict(spelled, transaction);
+      return;
+    }
     if (transaction != null) {
       replace(spelled, value, putOptions, client.reserveAsync(spelled).join(), transaction, Reads.possible());
       return;

@@ -27,8 +27,8 @@ import org.springframework.util.ClassUtils;
  * whenever it fails. A transaction holds back at most 10,000 values, of 16 MiB in all.
  *
  * <p>Interface projections, protobuf messages, and entities that are enhanced for lazy loading are not cached. Nor is a
- * value that would come back changed, such as one with {@code readResolve}, or a set that is sorted by a lambda.
- * Transient fields are not stored, and unmodifiable collections come back as ordinary ones.
+ * value that would come back changed, such as a set that is sorted by a lambda, or one with a transient field that a
+ * copy would lack. A singleton or a constant comes back as the same instance.
  */
 public final class CacheserviceCacheManager implements CacheManager, AutoCloseable {
   final Evictions evictions;
@@ -53,11 +53,13 @@ public final class CacheserviceCacheManager implements CacheManager, AutoCloseab
 
   @Override
   public Cache getCache(String name) {
-    Cache cache = caches.get(name);
-    return cache != null ? cache : create(name);
+    CacheserviceCache cache = caches.get(name);
+    if (cache == null) cache = create(name);
+    boolean needsPin = cache.hasTenants() && !LoadingCacheInterceptor.isResolving() && PinnedCache.isResolving();
+    return needsPin ? PinnedCache.forOtherInterceptor(cache) : cache;
   }
 
-  private synchronized Cache create(String name) {
+  private synchronized CacheserviceCache create(String name) {
     if (!caches.containsKey(name)) {
       var cache = new CacheserviceCache(name, properties, client, format, evictions);
       caches.put(name, cache);

@@ -7,6 +7,7 @@ import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BooleanSupplier;
 import java.util.function.UnaryOperator;
 import org.springframework.context.i18n.LocaleContext;
@@ -47,6 +48,10 @@ final class Caller {
   /** Whether the method must not run for another tenant than that of the scope. */
   private boolean needsTenant = true;
   private Runnable decorated = UNDECORATED;
+  /** Takes the error of a change at the end of a Flux, which would not reach the subscriber. Null for other results. */
+  volatile AtomicReference<RuntimeException> lateError;
+  /** Whether the publisher has run without the tenant of its call, so that its result may be another one's. */
+  volatile boolean hasLostTenant;
   /** Whether {@link #thread} has the variables that the decorators would carry over. */
   private BooleanSupplier hasVariables = () -> true;
 

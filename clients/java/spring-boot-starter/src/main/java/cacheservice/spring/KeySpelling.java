@@ -6,6 +6,7 @@ import static java.util.stream.Collectors.joining;
 import cacheservice.KeyTemplate;
 import java.lang.reflect.Array;
 import java.lang.reflect.Field;
+import java.lang.reflect.RecordComponent;
 import java.math.BigDecimal;
 import java.math.BigInteger;
 import java.net.URI;
@@ -19,6 +20,7 @@ import java.util.regex.Pattern;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.springframework.cache.interceptor.SimpleKey;
+import org.springframework.core.KotlinDetector;
 import org.springframework.data.domain.PageRequest;
 import org.springframework.data.domain.Pageable;
 import org.springframework.data.domain.Sort;
@@ -89,14 +91,15 @@ final class KeySpelling {
     if (type.isArray()) {
       return join("Array", IntStream.range(0, Array.getLength(value)).mapToObj(i -> part(Array.get(value, i))));
     }
-    if (type.isRecord()) {
-      var fields = Stream.of(type.getRecordComponents()).map(c -> c.getName() + "=" + part(field(value, c.getName())));
-      return join("Record", Stream.concat(Stream.of(part(type.getName())), fields));
-    }
+    if (type.isRecord()) return record(value, Stream.of(type.getRecordComponents()).map(RecordComponent::getName));
     if (value instanceof List<?> list) return call("List", list.toArray());
     if (value instanceof Set<?> set) return join("Set", set.stream().map(KeySpelling::part).sorted());
     if (value instanceof Map<?, ?> map) {
       return join("Map", map.entrySet().stream().map(e -> call("Entry", e.getKey(), e.getValue())).sorted());
+    }
+    if (KotlinDetector.isKotlinReflectPresent() && KotlinDetector.isKotlinType(type)) {
+      var components = KotlinValues.components(type);
+      if (components.isPresent()) return record(value, components.get().stream());
     }
     if (SPRING_DATA) {
       if (type == PageRequest.class && value instanceof PageRequest page) {
@@ -110,8 +113,13 @@ final class KeySpelling {
       }
     }
     throw new IllegalArgumentException(
-        "a " + type.getName() + " cannot be part of a cache key, because it has no stable spelling. Make it a record,"
+        "a " + type.getName() + " cannot be part of a cache key, because it has no stable spelling. Make it a record or a data class,"
             + " or name the fields that matter, as in @Cacheable(key = \"#user.id\")");
+  }
+
+  private static String record(Object value, Stream<String> components) {
+    var fields = components.map(name -> name + "=" + part(field(value, name)));
+    return join("Record", Stream.concat(Stream.of(part(value.getClass().getName())), fields));
   }
 
   private static boolean isTime(Object value) {

@@ -16,6 +16,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionStage;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Function;
 import java.util.stream.Stream;
@@ -28,8 +29,10 @@ import org.springframework.cache.Cache;
 import org.springframework.cache.interceptor.CacheEvictOperation;
 import org.springframework.cache.interceptor.CacheInterceptor;
 import org.springframework.cache.interceptor.CacheOperation;
+import org.springframework.cache.interceptor.CacheOperationInvocationContext;
 import org.springframework.cache.interceptor.CacheOperationInvoker;
 import org.springframework.cache.interceptor.CachePutOperation;
+import org.springframework.cache.interceptor.CacheResolver;
 import org.springframework.cache.interceptor.CacheableOperation;
 import org.springframework.context.expression.AnnotatedElementKey;
 import org.springframework.core.GenericTypeResolver;
@@ -52,6 +55,7 @@ import org.springframework.util.ObjectUtils;
 @SuppressWarnings("serial")
 final class LoadingCacheInterceptor extends CacheInterceptor {
   private static final ThreadLocal<SpringsCall> STARTING = new ThreadLocal<>();
+  private static final ThreadLocal<Boolean> IS_RESOLVING = ThreadLocal.withInitial(() -> false);
 
   private final Map<AnnotatedElementKey, ResolvableType> valueTypes = new ConcurrentHashMap<>();
   private final KeyExpressions keys = new KeyExpressions();
@@ -124,6 +128,66 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       call.operations.add(context);
     }
     return context;
+  }
+
+  /** Whether this thread looks for the caches of one of our calls, which keeps its tenant by itself. */
+  static boolean isResolving() {
+    return IS_RESOLVING.get();
+  }
+
+  @Override
+  protected Collection<? extends Cache> getCaches(CacheOperationInvocationContext<CacheOperation> context, CacheResolver resolver) {
+    Boolean outer = IS_RESOLVING.get();
+    IS_RESOLVING.set(true);
+    try {
+      return super.getCaches(context, resolver);
+    } finally {
+      IS_RESOLVING.set(outer);
+    }
+  }
+
+  @Override
+  protected void doPut(Cache cache, Object key, Object value) {
+    change(cache, () -> super.doPut(cache, key, value));
+  }
+
+  @Override
+  protected void doEvict(Cache cache, Object key, boolean isImmediate) {
+    change(cache, () -> super.doEvict(cache, key, isImmediate));
+  }
+
+  @Override
+  protected void doClear(Cache cache, boolean isImmediate) {
+    change(cache, () -> super.doClear(cache, isImmediate));
+  }
+
+  /** Passes on an error that the error handler has thrown, also at the end of a Flux. */
+  private static void change(Cache cache, Runnable change) {
+    try {
+      change.run();
+    } catch (RuntimeException error) {
+      Caller caller = cache instanceof OperationCache view ? view.caller : cache instanceof PinnedCache pinned ? pinned.caller : null;
+      if (caller == null || caller.lateError == null) throw error;
+      caller.lateError.set(error);
+    }
+  }
+
+  /** Returns the cache itself unless it is a decorator around one of ours with tenants. */
+  private static Cache pinned(Cache cache, Caller caller) {
+    CacheClient client = clientBehind(cache);
+    if (client == null || client.tenants().isEmpty()) return cache;
+    Scope scope = scopeOf(client);
+    if (caller != null) caller.carry(scope);
+    return PinnedCache.of(cache, scope, caller);
+  }
+
+  /** A source may throw where there is no tenant, and a shared cache needs none. */
+  private static Scope scopeOf(CacheClient client) {
+    try {
+      return client.scope();
+    } catch (RuntimeException hasNone) {
+      return client.forTenant(null).scope();
+    }
   }
 
   private static boolean suspendsForPublisher(Method method) {
@@ -205,9 +269,9 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       if (!isConditionPassing(null)) return bypass(invoker, Uncached.DECLINED);
       Object key = key();
       if (isTaken(key)) return bypass(invoker, Uncached.OTHER_TEMPLATE);
-      Cache cache = getCaches().iterator().next();
+      Cache cache = getCaches().iterator().next(), pinned = pinned(cache, null);
       Object value = wrapping(() -> new DecoratedCall(cache, key, this::canPutToCache, arguments)
-          .get(() -> doGet(cache, key), () -> ObjectUtils.unwrapOptional(proceed(invoker)), loaded -> doPut(cache, key, loaded)));
+          .get(() -> doGet(cache, key), () -> ObjectUtils.unwrapOptional(proceed(invoker)), loaded -> doPut(pinned, key, loaded)));
       return asDeclared(value);
     }
 
@@ -281,7 +345,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
         var caller = suspends ? new Caller(decorators, scope).suspending() : new Caller(decorators, scope);
         return Publishers.load(cache, load, caller, () -> hasKey(cache, scope, key), adapter, () -> {
           requireKey(cache, scope, key);
-          return proceed(invoker);
+          return KotlinFlows.forTenant(proceed(invoker), scope, scope::requireCurrent);
         });
       }
       Object value = wrapping(() -> load.apply(cache.transaction()).get(() -> ObjectUtils.unwrapOptional(proceed(invoker))));
@@ -319,16 +383,16 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
         if (caller != null && ours.hasTenants()) caller.carry(view.scope);
         return view;
       }
-      CacheClient client = caller == null ? null : clientBehind(cache);
-      if (client == null || client.tenants().isEmpty()) return cache;
-      caller.carry(client.scope());
-      return PinnedCache.of(cache, caller.scope());
+      return pinned(cache, caller);
     }
 
     /** A change that is sure to lack its tenant fails before the method, which would leave an old entry behind. */
     void requireTenant() {
       if (getOperation() instanceof CacheableOperation || !getOperation().getCondition().isEmpty()) return;
       ourViews().forEach(view -> view.cache.requireTenant(view.scope));
+      for (Cache cache : super.getCaches()) {
+        if (PinnedCache.withoutDeferral(cache) instanceof CacheserviceCache ours && ours != cache) ours.requireTenant(ours.scope());
+      }
     }
 
     @Override
@@ -370,11 +434,12 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     final Caller caller;
 
     SpringsCall(Method method) {
-      caller = isAsync(method.getReturnType()) ? new Caller(decorators, Scope.PLAIN) : null;
+      boolean isLater = isAsync(method.getReturnType()) || KotlinDetector.isSuspendingFunction(method) && suspendsForPublisher(method);
+      caller = isLater ? new Caller(decorators, Scope.PLAIN) : null;
     }
 
     Object execute(CacheOperationInvoker invoker, Object target, Method method, Object[] arguments) {
-      CacheOperationInvoker guarded = () -> caller == null ? run(invoker, arguments) : wrapping(() -> caller.call(() -> run(invoker, arguments)));
+      CacheOperationInvoker guarded = () -> caller == null ? run(invoker, arguments) : runForCaller(invoker, arguments);
       SpringsCall outer = STARTING.get();
       STARTING.set(this);
       boolean isOver = true;
@@ -382,13 +447,19 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
         Object result = LoadingCacheInterceptor.super.execute(guarded, target, method, arguments);
         if (result == null || !isAsync(result.getClass())) return result;
         isOver = false;
-        if (result instanceof CompletableFuture) return result;
-        result = Publishers.inTransactionOfSubscriber(storesResult() ? Publishers.withoutCopies(result) : result, views());
-        return caller == null ? result : Publishers.forTenantOf(caller, result);
+        return result instanceof CompletionStage ? result : Publishers.guard(result, method.getReturnType(), caller, views(), storesResult());
       } finally {
         STARTING.set(outer);
         if (isOver) views().forEach(OperationCache::release);
       }
+    }
+
+    private Object runForCaller(CacheOperationInvoker invoker, Object[] arguments) {
+      Object result = wrapping(() -> caller.call(() -> run(invoker, arguments)));
+      if (result == null || result instanceof CompletionStage || !isAsync(result.getClass())) return result;
+      result = KotlinFlows.forTenant(result, caller.scope(), () -> caller.hasLostTenant = true);
+      boolean isSync = operations.stream().anyMatch(each -> each.getOperation() instanceof CacheableOperation cacheable && cacheable.isSync());
+      return isSync || operations.isEmpty() ? result : Publishers.inReactor(result); // With sync, Spring converts it from the declared type.
     }
 
     private Object run(CacheOperationInvoker invoker, Object[] arguments) {

@@ -22,16 +22,14 @@ final class OperationCache implements Cache {
   final CacheserviceCache cache;
   /** That of the call, whichever thread goes on with it. */
   final Scope scope;
+  final Caller caller;
   private final ResolvableType type;
   private final boolean isCacheable;
   private final Predicate<Object> isTaken;
-  private final Caller caller;
   /** A future may be completed in another thread, and a publisher has the transaction of its subscriber. */
   private volatile Transaction callersTransaction, subscribersTransaction;
   private volatile Consumer<Transaction> earlyEviction;
   private volatile String readKey, reservedKey;
-  /** Whether the publisher has run without the tenant of its call, so that its result may be another one's. */
-  private volatile boolean hasLostTenant;
   private volatile Reservation reservation = Reservation.LOST;
   /** Since when the reservation shows that the key is unchanged. */
   private volatile ReadTime reservedSince;
@@ -81,7 +79,6 @@ final class OperationCache implements Cache {
   void subscribedIn(Transaction transaction) {
     subscribersTransaction = transaction;
     isSubscribed = true;
-    if (!scope.isCurrent()) hasLostTenant = true;
     if (transaction != null && earlyEviction != null) earlyEviction.accept(transaction);
   }
 
@@ -130,7 +127,7 @@ final class OperationCache implements Cache {
 
   /** Returns why the reservation must not store the result, or null. */
   private Uncached obstacle(Object key, String spelled, Reservation own, Reads all) {
-    if (spelled == null || hasLostTenant) return Uncached.NO_TENANT;
+    if (spelled == null || cache.hasTenants() && caller != null && caller.hasLostTenant) return Uncached.NO_TENANT;
     if (isTaken.test(key)) return Uncached.OTHER_TEMPLATE;
     if (own == Reservation.LOST) return all.since() == null ? Uncached.LOST_LEASE : Uncached.OLD_READS;
     return reservedSince.equals(ReadTime.earlier(reservedSince, all.since())) ? null : Uncached.OLD_READS;

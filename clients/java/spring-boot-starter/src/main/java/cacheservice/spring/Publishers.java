@@ -4,6 +4,7 @@ import cacheservice.NearCache;
 import io.grpc.Context;
 import java.util.List;
 import java.util.concurrent.Callable;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 import org.reactivestreams.Publisher;
@@ -46,8 +47,36 @@ final class Publishers {
     return adapter.fromPublisher(many ? value.flatMapIterable(list -> (List<?>) list) : value);
   }
 
+  /**
+   * Completes what Spring has made of a method's publisher, whatever its type, such as Kotlin's Flow.
+   *
+   * @param caller null for a suspending function with a single value, which is subscribed to at once
+   */
+  static Object guard(Object result, Class<?> declared, Caller caller, List<OperationCache> views, boolean isStored) {
+    Object guarded = inReactor(result);
+    if (guarded instanceof Flux<?> flux) guarded = withLateError(flux, caller);
+    guarded = inTransactionOfSubscriber(isStored ? withoutCopies(guarded) : guarded, views);
+    if (caller != null) guarded = forTenantOf(caller, guarded);
+    var adapters = ReactiveAdapterRegistry.getSharedInstance();
+    return (adapters.getAdapter(declared) instanceof ReactiveAdapter own ? own : adapters.getAdapter(result.getClass())).fromPublisher((Publisher<?>) guarded);
+  }
+
+  /** Returns a publisher of any type as a Flux or a Mono, to which Spring casts it after a miss. */
+  static Object inReactor(Object result) {
+    ReactiveAdapter adapter = ReactiveAdapterRegistry.getSharedInstance().getAdapter(result.getClass());
+    return adapter.isMultiValue() ? Flux.from(adapter.toPublisher(result)) : Mono.from(adapter.toPublisher(result));
+  }
+
+  /** Spring changes the caches in a subscriber of its own, which completes just before the application's. */
+  private static <T> Flux<T> withLateError(Flux<T> flux, Caller caller) {
+    if (caller == null) return flux;
+    var error = new AtomicReference<RuntimeException>();
+    caller.lateError = error;
+    return flux.concatWith(Mono.defer(() -> error.getAndSet(null) instanceof RuntimeException failure ? Mono.error(failure) : Mono.empty()));
+  }
+
   /** Begins each subscription for the caller's tenant. */
-  static Object forTenantOf(Caller caller, Object result) {
+  private static Object forTenantOf(Caller caller, Object result) {
     if (!caller.scope().hasTenant()) return result;
     if (result instanceof Mono<?> mono) return Mono.deferContextual(subscriber -> Mono.fromDirect(checked(caller, subscriber, mono)));
     return result instanceof Flux<?> flux ? Flux.deferContextual(subscriber -> checked(caller, subscriber, flux)) : result;
@@ -55,17 +84,20 @@ final class Publishers {
 
   private static <T> Publisher<T> checked(Caller caller, ContextView context, Publisher<T> publisher) {
     caller.requireSameTenant(context);
-    return subscriber -> caller.scope().run(() -> publisher.subscribe(subscriber));
+    return subscriber -> caller.scope().run(() -> {
+      if (!caller.scope().isCurrent()) caller.hasLostTenant = true;
+      publisher.subscribe(subscriber);
+    });
   }
 
   /** Keeps the cached publishers within this one from using the near cache. */
-  static Object withoutCopies(Object result) {
+  private static Object withoutCopies(Object result) {
     if (result instanceof Mono<?> mono) return mono.contextWrite(own -> own.put(NearCache.class, false));
     return result instanceof Flux<?> flux ? flux.contextWrite(own -> own.put(NearCache.class, false)) : result;
   }
 
   /** Spring changes the caches when a publisher completes, but does not tell them its subscriber's transaction. */
-  static Object inTransactionOfSubscriber(Object result, List<OperationCache> views) {
+  private static Object inTransactionOfSubscriber(Object result, List<OperationCache> views) {
     if (views.isEmpty()) return result;
     if (result instanceof Mono<?> mono) return Mono.deferContextual(subscriber -> subscribed(mono, subscriber, views));
     if (result instanceof Flux<?> flux) return Flux.deferContextual(subscriber -> subscribed(flux, subscriber, views));

@@ -8,6 +8,8 @@ import java.sql.Timestamp;
 import java.time.*;
 import java.util.*;
 import java.util.stream.Stream;
+import kotlin.Pair;
+import kotlin.Unit;
 import org.junit.jupiter.api.Test;
 import org.springframework.cache.interceptor.SimpleKey;
 import org.springframework.data.domain.PageRequest;
@@ -35,7 +37,8 @@ class KeySpellingTest {
         LocalDate.of(1926, 1, 2), LocalDate.of(2026, 1, 2), LocalTime.of(1, 2, 3), LocalTime.of(1, 2, 4), Instant.EPOCH,
         Duration.ZERO, ZoneId.of("Europe/Paris"), Locale.GERMANY, Locale.GERMAN,
         Locale.forLanguageTag("und-Latn"), Locale.forLanguageTag("und-Cyrl"),
-        new Query("a", 1), new Query("a", null), new Search("a", 1), Pageable.unpaged(), Pageable.unpaged(Sort.by("a")),
+        new Query("a", 1), new Query("a", null), new Search("a", 1), new Pair<>("a", 1), new Pair<>(1, "a"), Unit.INSTANCE,
+        Pageable.unpaged(), Pageable.unpaged(Sort.by("a")),
         PageRequest.of(0, 5), PageRequest.of(1, 5), PageRequest.of(0, 5, Sort.by("a")), Sort.unsorted(), Sort.by("a"),
         Sort.by("a").descending(), Sort.by(Sort.Order.asc("a").ignoreCase()), Sort.by(Sort.Order.asc("a").nullsLast()),
         "x".repeat(5_000), "x".repeat(5_001));
@@ -74,8 +77,13 @@ class KeySpellingTest {
   }
 
   @Test
+  void aKotlinDataClassIsSpelledLikeARecord() {
+    assertThat(users.spell(new Pair<>("Oslo", 1))).isEqualTo("users:Record('kotlin.Pair',first='Oslo',second=1)");
+  }
+
+  @Test
   void aTypeWithoutAStableSpellingIsAnError() {
-    for (Object key : List.of(new Object(), List.of(new StringBuilder()), Clock.systemUTC())) {
+    for (Object key : List.of(new Object(), List.of(new StringBuilder()), Clock.systemUTC(), new kotlin.text.Regex("a"))) {
       assertThatIllegalArgumentException().isThrownBy(() -> users.spell(key)).withMessageContaining("no stable spelling");
     }
   }

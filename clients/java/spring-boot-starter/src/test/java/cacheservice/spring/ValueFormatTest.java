@@ -30,10 +30,8 @@ class ValueFormatTest {
     @Override public String number() { return "****"; }
   }
 
-  static final class Singleton {
-    static final Singleton INSTANCE = new Singleton();
-
-    Object readResolve() { return INSTANCE; }
+  static final class Interned {
+    Object readResolve() { return this; }
   }
 
   /** It is not Serializable, has no default constructor, and hashes a field that a cycle reaches late. */
@@ -90,17 +88,17 @@ class ValueFormatTest {
     var cyclic = new Order(1, null, new ArrayList<>(), null);
     ((List<Object>) (List<?>) cyclic.lines()).add(cyclic);
     Runnable lambda = () -> {};
-    for (Object value : List.of(cyclic, lambda, new IdentityHashMap<>(), new TreeSet<>(String.CASE_INSENSITIVE_ORDER), new ArrayList<>() {})) {
+    for (Object value : List.of(cyclic, lambda, new IdentityHashMap<>(), new TreeSet<>(Comparator.comparing(String::length)), new ArrayList<>() {})) {
       assertThatThrownBy(() -> format.codec(ResolvableType.NONE).encode(value)).isInstanceOf(RuntimeException.class);
     }
   }
 
   @Test
   void whatOnlyLooksLikePlainDataIsRefused() {
-    var headers = Collections.unmodifiableMap(new TreeMap<>(String.CASE_INSENSITIVE_ORDER));
+    var headers = Collections.unmodifiableMap(new TreeMap<>(Comparator.comparing(String::length)));
     Set<Html> twins = Collections.newSetFromMap(new IdentityHashMap<>());
     Collections.addAll(twins, new Html("tea"), new Html("tea"));
-    for (Object value : List.of(new Html("a&b"), Singleton.INSTANCE, headers, twins, new ArrayBlockingQueue<>(1))) {
+    for (Object value : List.of(new Html("a&b"), new Interned(), headers, twins, new ArrayBlockingQueue<>(1))) {
       assertThatThrownBy(() -> format.codec(ResolvableType.NONE).encode(value), "%s", value.getClass())
           .isInstanceOf(RuntimeException.class);
     }
