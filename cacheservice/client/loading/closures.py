@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import fields
 from functools import lru_cache, partial
 from hashlib import sha256
-from itertools import chain, pairwise, repeat
+from itertools import chain, repeat
 from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any, Final
 
@@ -27,6 +27,7 @@ from cacheservice.client.values.values import FINGERPRINT_BYTES
 
 _MAX_DEPTH: Final = 32
 """Of functions that wrap or enclose each other, and of values within values."""
+_VARIANT_BYTES: Final = 4
 _UNBOUND: Final = object()
 
 _log = logging.getLogger(__name__)
@@ -36,26 +37,33 @@ class Enclosed:
     """What a function has enclosed at one moment."""
 
     def __init__(self, function: Any, defaults: Mapping[str, Any], ignored: Collection[str]) -> None:
+        """`function` is None if its variables do not count."""
         self._source = function, defaults, ignored
         walk, texts = _Walk(ignored), []
         self._obstacle = ""
-        for name, value in chain(walk.variables(function), defaults.items()):
+        variables = [*walk.variables(function), *defaults.items()]
+        for name, value in variables:
             try:
                 if name not in ignored and (text := walk.text(value, _MAX_DEPTH)):
                     texts.append((name, text))
             except _Incomparable as error:
                 self._obstacle, texts = str(error), [(name, "")]
                 break
-        self._reads = walk.reads
-        self._names = sorted({name for name, _ in texts})
+        self._reads, self._texts = walk.reads, texts
         self.is_comparable = not self._obstacle
         """Whether other callers may get the results."""
-        self.fingerprint = sha256(ascii(texts).encode()).digest()[:FINGERPRINT_BYTES] if texts else b""
-        """Empty if no value counts."""
+        left_out = sorted({name for name, _ in variables if name in ignored})
+        self.variant = _digest(left_out)[:_VARIANT_BYTES]
+        self.fingerprint = (self.variant + _digest(texts))[:FINGERPRINT_BYTES] if texts else b""
+        self.is_needed = bool(texts or left_out)
+        """Whether a load has to know of it."""
 
-    def is_current(self) -> bool:
-        """Whether the function still encloses equal values."""
-        return self.is_untouched() or Enclosed(*self._source).fingerprint == self.fingerprint
+    def check_unchanged(self) -> bool:
+        if self.is_untouched() or (now := Enclosed(*self._source)).fingerprint == self.fingerprint:
+            return True
+        changed = {*self._texts} ^ {*now._texts}
+        self._warn(changed, "has not cached a result, because {} changed while it ran")
+        return False
 
     def is_untouched(self) -> bool:
         """Whether each variable and field that was looked at still has the same object."""
@@ -65,8 +73,16 @@ class Enclosed:
         return True
 
     def warn(self) -> None:
-        """Says once why the function runs without the cache. It shows no value, since any may be secret."""
-        _warn(_name_of(self._source[0]), tuple(self._names), self._obstacle)
+        what = (
+            self._obstacle + " in {}"
+            if self._obstacle
+            else "other values in {} than the call that made its entry"
+        )
+        self._warn(self._texts, f"runs without the cache, because it encloses {what}")
+
+    def _warn(self, texts: Iterable[tuple[str, str]], message: str) -> None:
+        """Logs each message once. It shows no value, since any may be secret."""
+        _warn(_name_of(self._source[0]), tuple(sorted({name for name, _ in texts})), message)
 
 
 class Closure:
@@ -76,7 +92,7 @@ class Closure:
         self, function: Callable[..., Any], ignored: Collection[str], unkeyed: Mapping[str, Any]
     ) -> None:
         """`unkeyed` has the defaults of the parameters that the key may leave out although they count."""
-        self._function, self._ignored = function, ignored
+        self._function, self._ignored = None if _is_global_definition(function) else function, ignored
         self._defaults = unkeyed if any(map(_has_copies, _layers(function))) else {}
         self._last: Enclosed | None = None
 
@@ -208,19 +224,34 @@ def enclosed_values(function: Callable[..., Any]) -> Iterator[Any]:
 
 
 @lru_cache(1_024)
-def _warn(function: str, names: tuple[str, ...], obstacle: str) -> None:
+def _warn(function: str, names: tuple[str, ...], message: str) -> None:
     _log.warning(
-        "%s runs without the cache, because it encloses %s. Make a parameter of what decides the result,"
-        " and put that into the key; pass ignore=%r only if the result is the same for all values",
-        function,
-        f"{obstacle} in {names[0]}"
-        if obstacle
-        else f"other values in {', '.join(names)} than the call that made its entry",
-        list(names),
+        "%s %s. Make a parameter of what decides the result, and put that into the key."
+        " List a variable in `ignore`, as in ignore=%r, only if the result is the same for all its values",
+        *(function, message.format(" or ".join(names)), list(names[:1])),
     )
 
 
 forget_warnings: Final = _warn.cache_clear
+
+
+def _digest(texts: object) -> bytes:
+    return sha256(ascii(texts).encode()).digest()
+
+
+def _is_global_definition(function: Any) -> bool:
+    """Whether it is being decorated where a module defines it, so that its name is not bound yet.
+
+    It then exists once, and the variables of its other decorators, such as a number of retries, are as good
+    as global ones.
+    """
+    *_, inner = layers = list(_layers(function))
+    return (
+        isinstance(inner, FunctionType)
+        and not _has_copies(inner)
+        and not any(isinstance(each, partial | MethodType) for each in layers)
+        and inner.__code__.co_qualname.partition(".")[0] not in inner.__globals__
+    )
 
 
 def _name_of(definition: Any) -> str:
@@ -288,11 +319,16 @@ def _positional_names(function: Callable[..., Any]) -> Iterator[str]:
 
 @lru_cache(1_024)
 def _counters(code: CodeType) -> frozenset[str]:
-    """Returns the free variables that a function itself counts up or down, such as that of its queries."""
+    """Returns the free variables that a function itself counts up or down by one, as for its queries.
+
+    Any other sum may begin with a user's amount.
+    """
+    steps = list(dis.get_instructions(code))
     return frozenset(
         store.argval
-        for change, store in pairwise(dis.get_instructions(code))
-        if (change.opname, store.opname) == ("BINARY_OP", "STORE_DEREF") and change.argrepr in ("+=", "-=")
+        for step, change, store in zip(steps, steps[1:], steps[2:], strict=False)
+        if (step.opname, step.argval, store.opname) == ("LOAD_SMALL_INT", 1, "STORE_DEREF")
+        and change.argrepr in ("+=", "-=")
     )
 
 

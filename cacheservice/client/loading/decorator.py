@@ -272,7 +272,7 @@ def _through_cache(
         if keys.is_taken(call):
             return read(*bypass(call.key, options, Reason.OTHER_TEMPLATE), load, None)
         own = replace(options, tags=tags) if (tags := keys.tags(call)) else options
-        return read(call.key, own, load, enclosed if enclosed.fingerprint else None)
+        return read(call.key, own, load, enclosed if enclosed.is_needed else None)
 
     def call_sync(*arguments: Any, **keywords: Any) -> Any:
         try:

@@ -1,5 +1,6 @@
 """The values of a cached function that encloses something, each with the fingerprint of what it enclosed."""
 
+from copy import copy
 from typing import Any, Final
 
 from cacheservice.client.values.values import (
@@ -15,7 +16,18 @@ from cacheservice.errors import UndecodableValue, format_key
 _ABSENCE_BYTES: Final = len(FINGERPRINTED) + FINGERPRINT_BYTES
 
 
-class Fingerprinted(Values[Any]):
+def with_inputs(plain: Values[Any], inputs: Inputs) -> Values[Any]:
+    """Returns the conversion for one call of a cached function.
+
+    It replaces the entries that were made with another `ignore`. Otherwise adding a variable to that would
+    bring no hits until they expire.
+    """
+    values = _Fingerprinted(plain, inputs) if inputs.fingerprint else copy(plain)
+    values.spared = FINGERPRINTED + inputs.variant
+    return values
+
+
+class _Fingerprinted(Values[Any]):
     """Loads accept only the entries that have this fingerprint.
 
     One without any may have been made for somebody else, so it counts as undecodable, and is loaded again.

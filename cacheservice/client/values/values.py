@@ -99,10 +99,13 @@ class _Counts:
 class Inputs(Protocol):
     """What a loaded value depends on besides its key."""
 
+    variant: bytes
+    """Tells which variables the function ignores. Its fingerprints begin with this."""
     fingerprint: bytes
+    """Empty if no value counts."""
 
-    def is_current(self) -> bool:
-        """Whether they have not changed since the fingerprint was taken."""
+    def check_unchanged(self) -> bool:
+        """Returns whether they have not changed since the fingerprint was taken, and logs it if they have."""
 
     def warn(self) -> None:
         """Logs that they keep a call from using the cache."""
@@ -117,6 +120,8 @@ class Values(Generic[Value]):
     inputs: Inputs | None = None
     header = b""
     """What its values begin with, if they have a fingerprint."""
+    spared = FINGERPRINTED
+    """What the values begin with that its loads leave alone, if they are for other enclosed values."""
     absence: bytes | None = None
     """What is stored for a loaded None, if that is not one of the nodes' absences."""
 
@@ -203,7 +208,7 @@ class Values(Generic[Value]):
 
     def is_foreign(self, data: bytes | None) -> bool:
         """Whether a cached function has made the value from other enclosed values than this reader has."""
-        if data is None or not data.startswith(FINGERPRINTED):
+        if data is None or not data.startswith(self.spared):
             return False
         return not (self.header and data.startswith(self.header))
 

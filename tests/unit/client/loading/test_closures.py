@@ -18,7 +18,7 @@ from cacheservice import NearCache, SyncClient
 from cacheservice.client import Client
 from cacheservice.client.loading.closures import Closure
 from cacheservice.client.values.values import COMPRESSED, STORED
-from cacheservice.errors import OriginBusy, RecursiveLoad
+from cacheservice.errors import LoadFailed, OriginBusy, RecursiveLoad
 from tests.unit.client.conftest import Connect, Start
 
 
@@ -99,6 +99,32 @@ def test_handles_and_counters_stay_out() -> None:
         return closure_of(query).now().fingerprint
 
     assert {handler(each) for each in (object(), [1], {"id": 1}, User([]), User, (), closure_of)} == {b""}
+
+
+def test_an_amount_that_the_function_changes_is_no_counter() -> None:
+    def handler(credit: int) -> bytes:
+        def remaining(price: int) -> int:
+            nonlocal credit
+            credit -= price
+            return credit
+
+        return closure_of(remaining).now().fingerprint
+
+    assert handler(100) != handler(5)
+
+
+def with_argument(value: Any) -> Callable[[Any], Any]:
+    return lambda function: wraps(function)(lambda: function(value))
+
+
+@closure_of
+@with_argument(3)
+def defined_once(attempts: int) -> None: ...
+
+
+def test_the_decorators_of_a_modules_function_count_only_if_they_are_added_later() -> None:
+    assert defined_once.now().fingerprint == b""
+    assert closure_of(with_argument("ada")(directly)).now().fingerprint != b""
 
 
 def test_cycles_end_and_endless_depth_is_not_cached() -> None:
@@ -263,7 +289,9 @@ async def test_a_variable_counts_as_it_is_at_each_call(cache: Client) -> None:
     assert await name() == "eve"
 
 
-async def test_a_result_is_not_stored_if_a_value_changes_during_its_load(cache: Client) -> None:
+async def test_a_result_is_not_stored_if_a_value_changes_during_its_load(
+    cache: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     user, others = "ada", ["bob"]
 
     @cache.cached("name:1")
@@ -274,6 +302,7 @@ async def test_a_result_is_not_stored_if_a_value_changes_during_its_load(cache: 
 
     assert await name() == "bob"
     assert await cache.get("name:1") is None
+    assert "because user changed while it ran" in caplog.text
     user = "ada"
     assert await name() == "ada"
     assert await cache.get("name:1") is not None
@@ -317,6 +346,42 @@ async def test_ignore_accepts_an_enclosed_variable(cache: Client) -> None:
     assert [await handler(each)(1) for each in "ab"] == ["a", "a"]
     with pytest.raises(ValueError, match="request_ID"):
         handler("c", "request_ID")
+
+
+async def test_ignore_brings_hits_at_once_and_keeps_the_other_variables_apart(cache: Client) -> None:
+    runs: list[object] = []
+
+    async def serve(port: int, user: object, *ignore: str) -> None:
+        @cache.cached("page:1", ignore=ignore)
+        async def page() -> str:
+            runs.append((port, user))
+            return "page"
+
+        await page()
+
+    await serve(1, "ada")
+    for port, user in (2, "ada"), (3, "bob"), (4, runs), (5, "ada"):
+        await serve(port, user, "port")
+    assert runs == [(1, "ada"), (2, "ada"), (3, "bob"), (4, runs)]
+    for port in 6, 7:
+        await serve(port, "eve", "port", "user")
+    assert runs[4:] == [(6, "eve")]
+
+
+@pytest.mark.parametrize("is_other_process", [False, True])
+async def test_a_failure_is_shared_only_with_equal_values(
+    start: Start, connect: Connect, is_other_process: bool
+) -> None:
+    address = await start(slow_failure_seconds=0, retry_seconds=600)
+    shop = Shop(cache := await connect(address))
+    other = Shop(await connect(address) if is_other_process else cache)
+    shop.error = ConnectionError("the account of ada")
+    for _ in range(2):
+        with pytest.raises(ConnectionError):
+            await shop.ask("ada")
+    assert await other.ask("bob", []) == ["bob", "[]"]
+    with pytest.raises(LoadFailed if is_other_process else ConnectionError, match="the account of ada"):
+        await other.ask("ada")
 
 
 async def test_a_call_for_other_values_still_needs_a_permit(start: Start, connect: Connect) -> None:
