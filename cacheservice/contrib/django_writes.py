@@ -7,9 +7,10 @@ from typing import Final
 
 from cacheservice.client.cluster.placement import is_among
 from cacheservice.client.commands import Commands, delete_unstored
+from cacheservice.client.values.values import STORED
 from cacheservice.contrib.django_values import StoredValues
 from cacheservice.contrib.retention import retained_keys
-from cacheservice.contrib.shared_client import REFUSED, Work, remove_unreadable
+from cacheservice.contrib.shared_client import REFUSED, Work, is_stored_readable, remove_unreadable
 from cacheservice.errors import CounterOverflow, FailedPrecondition, InvalidArgument, NotACounter, format_key
 from cacheservice.limits import MAX_TTL_SECONDS
 
@@ -34,8 +35,10 @@ def add(key: str, data: bytes, ttl: float, values: StoredValues, tags: tuple[str
 
 def touch(key: str, ttl: float, values: StoredValues) -> Work[bool]:
     async def work(cache: Commands[bytes]) -> bool:
-        data = await cache.get(key)  # A near copy may lack a new entry, so only the node can tell a miss.
-        return (data is None or values.is_present(key, data)) and await cache.touch(key, ttl)
+        data = await cache._view(STORED).get(key)  # noqa: SLF001
+        # A near copy may lack a new entry, so only the node can tell a miss.
+        is_unreadable = data is not None and not is_stored_readable(key, data, values.is_present)
+        return not is_unreadable and await cache.touch(key, ttl)
 
     return work
 

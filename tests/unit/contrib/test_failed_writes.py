@@ -18,6 +18,7 @@ from cacheservice.contrib.fastapi import ResponseCache
 from cacheservice.errors import Unavailable
 from cacheservice.testing import NodeProcess, wait_until
 from tests.e2e.commands import run
+from tests.unit.client.tenancy import TENANTS, acting_for
 from tests.unit.contrib.conftest import NOBODY, close_adapters, open_circuit
 from tests.unit.contrib.django_cache import cache_at
 from tests.unit.contrib.dogpile_region import region_at
@@ -96,6 +97,15 @@ def test_a_load_after_a_failed_write_does_not_undo_a_later_deletion(node: str, i
 
     assert (asyncio.run(cache.aget_or_set("a", load)) if is_async else cache.get_or_set("a", load)) == "old"
     assert other.get("a") is None
+
+
+def test_with_tenants_a_failed_deletion_of_a_lock_is_repeated(node: str) -> None:
+    cache = cache_at(node, "locked", tenants=TENANTS)
+    assert cache.lock("job").acquire(blocking=False)
+    with open_circuit(cache), acting_for("a"):
+        cache.delete("job")
+    cache._shared.failed_writes.close()
+    assert not cache.lock("job").locked()
 
 
 def test_conditional_writes_are_not_remembered(node: str) -> None:

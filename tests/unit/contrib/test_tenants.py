@@ -101,6 +101,8 @@ async def test_django_refuses_each_deletion_without_a_tenant(node: str) -> None:
         with pytest.raises(InvalidArgument, match="tenant"):
             await call
     assert cache.get("plan:1") == 1
+    with pytest.raises(InvalidArgument, match="'waffle:all' begins with no prefix in `shared`"):
+        cache.delete("waffle:all")
 
 
 @pytest.mark.parametrize("name", ["a", None])

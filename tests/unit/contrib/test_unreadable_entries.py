@@ -11,6 +11,7 @@ import pytest
 from fastapi import FastAPI
 
 from cacheservice import SyncClient
+from cacheservice.client.values.values import COMPRESSED, STORED
 from cacheservice.contrib.fastapi import ResponseCache
 from tests.unit.contrib.django_cache import cache_at
 
@@ -25,9 +26,10 @@ def client(node: str) -> Iterator[SyncClient]:
         yield opened
 
 
-async def test_django_misses_it_in_each_call(node: str, client: SyncClient) -> None:
-    cache = cache_at(node, prefix := secrets.token_hex(4))
-    client.set(stored := f"django:{prefix}:1:a", DAMAGED, 600)
+@pytest.mark.parametrize("data", [DAMAGED, COMPRESSED + DAMAGED])
+async def test_django_misses_it_in_each_call(node: str, client: SyncClient, data: bytes) -> None:
+    cache, client = cache_at(node, prefix := secrets.token_hex(4)), client._view(STORED)
+    client.set(stored := f"django:{prefix}:1:a", data, 600)
     assert "a" not in cache
     assert not any([await cache.ahas_key("a"), await cache.aget_many(["a"]), cache.ttl("a")])
     assert not any([cache.touch("a", 6_000), await cache.atouch("a"), cache.persist("a")])
@@ -35,7 +37,7 @@ async def test_django_misses_it_in_each_call(node: str, client: SyncClient) -> N
     for change in cache.incr, cache.decr, cache.incr_version:
         with pytest.raises(ValueError, match="not found"):
             change("a")
-    assert (client.get(stored), (client.lookup(stored).ttl or 0) <= 600) == (DAMAGED, True)
+    assert (client.get(stored), (client.lookup(stored).ttl or 0) <= 600) == (data, True)
     assert await cache.aadd("a", None)
     assert "a" in cache
     assert not cache.add("a", 1)
