@@ -17,6 +17,7 @@ from cacheservice.node.tombstones.tombstones import RangeKind
 from tests.simulation.holders import NearCache, Rows
 from tests.simulation.marks import SEEDS, in_simulation
 from tests.simulation.nemesis import Nemesis
+from tests.simulation.scans import LISTINGS, clear_by_script, pages
 from tests.simulation.scenarios import call, simulate
 from tests.simulation.virtual_time import now, run
 from tests.simulation.world import World
@@ -134,6 +135,31 @@ def test_a_write_that_changes_nothing_waits_for_the_recall_of_an_earlier_one():
         await rows.change(KEYS[0], "delete")
         assert rows.old_reads == []
         await first
+        cache.process.resume()
+
+    simulate(3, story, EXACT)
+
+
+@pytest.mark.parametrize("listing", [*LISTINGS, "script"])
+@pytest.mark.parametrize("cause", ["deletion", "eviction"])
+def test_a_listing_ends_only_when_no_copy_of_an_entry_that_is_gone_is_served(listing, cause, monkeypatch):
+    monkeypatch.setattr(World, "colocated", ("price",) if listing == "script" else ())
+
+    async def story(world):
+        _, cache = await holding(world, KEYS[:1])
+        cache.process.is_suspended = True
+        primary = world.nodes[world.nodes["n1"].ring.owners(KEYS[0], 1)[0]]
+        if cause == "deletion":
+            primary.spawn(primary.serve(Delete(KEYS[0]), 2_000))
+        else:
+            primary.node.shard.store.evict(KEYS[0])
+        await asyncio.sleep(0.001)
+        assert list(cache.servable())
+        if listing == "script":
+            await clear_by_script(world, "price:")
+        else:
+            assert [key async for page in pages(world, listing, "price:") for key in page] == []
+        assert not list(cache.servable())
         cache.process.resume()
 
     simulate(3, story, EXACT)

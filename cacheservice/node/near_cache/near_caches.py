@@ -185,6 +185,11 @@ class NearCaches(RecallBarrier):
         if (wait := self._wait(recalls, not_before, INFINITE_MS)) is not None:
             await wait
 
+    async def await_recalls(self, prefix: str) -> None:
+        """Waits for the copies of entries that are gone, which a listing does not name for deletion."""
+        if self.is_on:
+            await self.before_invalidation([RangeTombstone(RangeKind.PREFIX, prefix, 0)])
+
     def _wait(self, recalls: list[Recall], not_before: int, give_up_at: int) -> EagerFuture[bool] | None:
         if not recalls and not_before <= self._clock.now_ms():
             return None

@@ -157,6 +157,7 @@ class ClusterScan:
         await node.exporter.fill(cursor, entries)
         if not request.read_only:
             await node.orphans.await_in_flight(request.prefix)
+            await node.near_caches.await_recalls(request.prefix)
         cursor.may_lack |= node.may_lack_entries
         response = ScanResponse()
         await self._scheduler.pause("scan")
@@ -313,6 +314,7 @@ class ClusterScan:
         await listing.configuration(self._node.now_ms() + timeout_ms // 2)
         orphans = self._node.orphans
         if prunes:
+            await self._node.near_caches.await_recalls(prefix)  # A script's listing has no pages.
             return KeyPage(following=await orphans.prune(prefix, term, position, timeout_ms))
         if self._node.shard.is_restoring(prefix) and await listing.is_primary_of_any(prefix):
             page.unreachable.append(self._node.node_id)
@@ -335,6 +337,8 @@ class ClusterScan:
         )
         if not request.read_only:
             await orphans.await_in_flight(prefix)
+        if not is_sample:
+            await self._node.near_caches.await_recalls(prefix)
         return page
 
 
