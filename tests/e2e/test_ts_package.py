@@ -164,16 +164,23 @@ def test_nestjs_shares_a_query_within_a_tenant_and_stores_no_old_row(
 
 
 @pytest.mark.parametrize(
-    ("nest", "module", "manager", "keyv"), [("12", "12", "8", "6"), ("11", "3", "7", "5")]
+    ("nest", "module", "manager", "keyv", "cacheable"),
+    [("12", "12", "8", "6", "4"), ("11", "3", "7", "5", "2")],
 )
 def test_the_libraries_keep_tenants_apart_and_their_meaning_of_a_time_to_live(
-    shared_cluster: ProcessCluster, tmp_path: Path, nest: str, module: str, manager: str, keyv: str
+    shared_cluster: ProcessCluster,
+    tmp_path: Path,
+    nest: str,
+    module: str,
+    manager: str,
+    keyv: str,
+    cacheable: str,
 ) -> None:
     framework = (
         f"@nestjs/{name}@{nest}" for name in ("common", "core", "platform-express", "platform-fastify")
     )
     caches = f"@nestjs/cache-manager@{module}", f"cache-manager@{manager}", f"keyv@{keyv}"
-    install(tmp_path, "module", *framework, *caches)
+    install(tmp_path, "module", *framework, *caches, f"cacheable@{cacheable}")
     for name in ("libraries.mjs", "interceptors.mjs"):
         shutil.copy(PACKAGE / "test/applications" / name, tmp_path)
         run("node", name, folder=tmp_path, CACHE=shared_cluster.addresses[0])

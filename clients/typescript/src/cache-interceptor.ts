@@ -1,8 +1,10 @@
 // Makes NestJS's CacheInterceptor store a response for the tenant of its request. It calls `set` when the handler's
 // observable emits, and that may be in the context of a socket which another tenant has opened. NestJS has no hook
 // between the two, so this module wraps the method `intercept`. That changes nothing for caches without tenants.
+// For the application's other interceptors, a handler's observable emits in the context of its request, as a promise does.
 
-import { bindCache, responding, UNKNOWN } from "./bound-calls.js";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { bindCache, refusalOf, responding, UNKNOWN } from "./bound-calls.js";
 
 interface Observer {
   next(value: unknown): void;
@@ -19,19 +21,26 @@ interface Interceptor {
   intercept(context: unknown, next: { handle(): Observable }): Observable | Promise<Observable>;
 }
 
+/** Runs the interceptors of one request, with the handler after the last. */
+interface Consumer {
+  intercept(interceptors: readonly Interceptor[] | undefined, ...rest: unknown[]): unknown;
+}
+
 /** The application's own packages. */
 interface Nest {
   CacheModule: Function;
   CacheInterceptor: { prototype: Interceptor };
+  InterceptorsConsumer: { prototype: Consumer };
   Observable: new (subscribe: (observer: Observer) => unknown) => Observable;
 }
 
-const wrappers = new WeakSet<Interceptor["intercept"]>();
+const wrappers = new WeakSet<Function>();
 
 /** Covers the interceptors that are created from now on, if the application has NestJS. */
 export function wrapInterceptors(): void {
   const nest = loadNest();
   if (!nest) return;
+  keepContexts(nest);
   const { prototype } = nest.CacheInterceptor;
   wrapIntercept(prototype, nest);
   // A subclass may have an `intercept` of its own. The constructor's assignment shows each class that is in use.
@@ -55,10 +64,23 @@ function loadNest(): Nest | undefined {
   try {
     // Within `try`, bundlers accept that they are missing.
     const { CacheModule, CacheInterceptor } = require("@nestjs/cache-manager");
-    return { CacheModule, CacheInterceptor, Observable: require("rxjs").Observable };
+    const { InterceptorsConsumer } = require("@nestjs/core/interceptors");
+    return { CacheModule, CacheInterceptor, InterceptorsConsumer, Observable: require("rxjs").Observable };
   } catch {
     return undefined;
   }
+}
+
+/** Adds an innermost interceptor to each handler that has any. NestJS lets modules add only outer ones. */
+function keepContexts(nest: Nest): void {
+  const { prototype } = nest.InterceptorsConsumer;
+  const original = prototype.intercept;
+  if (wrappers.has(original)) return;
+  const last: Interceptor = { intercept: (_, next) => emitting(nest, next.handle(), AsyncLocalStorage.snapshot()) };
+  prototype.intercept = function (interceptors, ...rest) {
+    return original.call(this, interceptors?.length ? [...interceptors, last] : interceptors, ...rest);
+  };
+  wrappers.add(prototype.intercept);
 }
 
 function wrapIntercept(prototype: Interceptor, nest: Nest): void {
@@ -67,7 +89,11 @@ function wrapIntercept(prototype: Interceptor, nest: Nest): void {
   const intercept: Interceptor["intercept"] = function (this: Interceptor, context, next) {
     const store = bindCache(this.cacheManager);
     if (!store) return original.call(this, context, next);
-    if (!store.admitsCache(this.cacheManager!.stores!.length)) return Promise.resolve(next.handle());
+    const refusal = refusalOf(this.cacheManager!);
+    if (refusal) {
+      store.report(refusal);
+      return Promise.resolve(next.handle());
+    }
     const began = store.currentNames();
     const handle = () => {
       const names = store.currentNames().equals(began) ? began : UNKNOWN;

@@ -1,7 +1,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { createHash } from "node:crypto";
 import { EventEmitter } from "node:events";
-import { bindKeyv, storeOf } from "./bound-calls.js";
+import { bindKeyv, storeOf, unprotected } from "./bound-calls.js";
 import { wrapInterceptors } from "./cache-interceptor.js";
 import * as check from "./checks.js";
 import { Client, type Cache } from "./client.js";
@@ -27,7 +27,7 @@ export interface KeyvStoreOptions extends Omit<ClientOptions, "nearCache"> {
   /** The start of all keys, which selects the namespace of the nodes' settings; by default "keyv:". */
   prefix?: string;
   /**
-   * With tenants, the store refuses all calls until `protect` or `protectWrap` of "cacheservice/nestjs" has it.
+   * With tenants, the store serves only a cache under `protect` or `protectWrap` of "cacheservice/nestjs".
    * Otherwise this confirms that nothing above the store shares results by their key, as cache-manager's `wrap` and
    * a store in memory do.
    */
@@ -48,6 +48,10 @@ export class KeyvStore extends EventEmitter {
   readonly opts = { dialect: "cacheservice" };
   /** Set by Keyv. */
   namespace?: string;
+  /** @internal */
+  readonly allowsTenants: boolean;
+  /** @internal Whether Keyv puts its namespace before the application's keys, as version 5 does by default. */
+  hasPrefixedKeys = () => true;
   readonly #cache: Cache<string>;
   readonly #core: Client["core"];
   readonly #ownClient?: Client;
@@ -59,8 +63,6 @@ export class KeyvStore extends EventEmitter {
   readonly #failed: FailedWrites;
   /** The tenant for which the present call of Keyv or cache-manager began. */
   readonly #began = new AsyncLocalStorage<Names>();
-  /** Whether something above the store may mix up tenants. */
-  #isUnsafe: boolean;
 
   /** Takes a client, or the targets for a new one. `disconnect` closes only a client that the store has created. */
   constructor(client: Client | string | readonly string[], options: KeyvStoreOptions = {}) {
@@ -68,7 +70,7 @@ export class KeyvStore extends EventEmitter {
     check.options(options, ["prefix", "allowTenants", ...(client instanceof Client ? ["nearCache"] : FIELDS.client)]);
     const { prefix = "keyv:", nearCache, allowTenants, ...rest } = options;
     const hasTenants = client instanceof Client ? client["core"].hasTenants : rest.tenants !== undefined;
-    this.#isUnsafe = !check.flag("allowTenants", allowTenants) && hasTenants;
+    this.allowsTenants = check.flag("allowTenants", allowTenants) || !hasTenants;
     if (client instanceof Client && nearCache !== undefined && nearCache !== true) {
       throw check.invalid("nearCache", "true, or else an option of the client that the store is given", nearCache);
     }
@@ -104,18 +106,6 @@ export class KeyvStore extends EventEmitter {
     this.#core.router.uncached.add((this.#find(names, key) ?? nameOf(this.#start, key)).key, reason);
   }
 
-  /** @internal Notes that the cache-manager above it keeps tenants apart. */
-  markProtected(): void {
-    this.#isUnsafe = false;
-  }
-
-  /** @internal Whether a cache with this many stores keeps tenants apart. Reports it if not. */
-  admitsCache(stores: number): boolean {
-    if (this.#isUnsafe) this.report(unprotected());
-    else if (stores > 1) this.report(check.invalid("stores", "one KeyvStore, since others mix up tenants", stores));
-    return !this.#isUnsafe && stores === 1;
-  }
-
   /** @internal Reads the tenant. One that cannot be read is reported, and counts as none. */
   currentNames(): Names {
     try {
@@ -134,6 +124,11 @@ export class KeyvStore extends EventEmitter {
   /** @internal Whatever the work asks of the store is for this tenant. */
   within<T>(names: Names, work: () => T): T {
     return this.#began.getStore() === names ? work() : this.#began.run(names, work);
+  }
+
+  /** @internal The work is no part of the present call. */
+  outside<T>(work: () => T): T {
+    return this.#began.exit(work);
   }
 
   /** @internal Whether the key is shared, or there is a tenant. */
@@ -207,6 +202,11 @@ export class KeyvStore extends EventEmitter {
     await this.#failed.finish().finally(() => this.#ownClient?.close());
   }
 
+  /** Whether something above the store may mix up tenants in the present call. */
+  get #isUnsafe(): boolean {
+    return !this.allowsTenants && this.#began.getStore() === undefined;
+  }
+
   #get(key: string): Promise<string | undefined> | undefined {
     const name = this.#reported((names) => {
       const found = this.#find(names, key);
@@ -259,8 +259,8 @@ export class KeyvStore extends EventEmitter {
   #startFor(names: Names, key: string | undefined, isRequired: boolean): string | undefined {
     const start = this.#start;
     if (!(names instanceof TenantNames)) return start;
-    const added = `${this.namespace}:`; // By Keyv 5.
-    const named = this.namespace && key?.startsWith(added) ? key.slice(added.length) : key;
+    const added = this.namespace && this.hasPrefixedKeys() && `${this.namespace}:`;
+    const named = added && key?.startsWith(added) ? key.slice(added.length) : key;
     if (named !== undefined && names.isShared(named)) return names.sharedKey(start);
     return isRequired || names.hasTenant ? names.ownKey(start, named ?? "") : undefined;
   }
@@ -284,16 +284,10 @@ export class KeyvStore extends EventEmitter {
  * began, and a write or a deletion without one rejects. `protect` and `protectWrap` include this.
  */
 export function protectKeyv<Keyv extends object>(keyv: Keyv): Keyv {
-  if (!storeOf(keyv)) throw check.invalid("keyv", "a Keyv whose store is a KeyvStore", "another");
-  bindKeyv(keyv);
+  const store = storeOf(keyv);
+  if (!store) throw check.invalid("keyv", "a Keyv whose store is a KeyvStore", "another");
+  if (store.allowsTenants) bindKeyv(keyv); // Otherwise it refuses until `protectWrap` has it.
   return keyv;
-}
-
-function unprotected(): Error {
-  const bound =
-    "in `protect` or `protectWrap` of cacheservice/nestjs, since cache-manager would give one tenant's " +
-    "result to another (for Keyv alone, pass allowTenants: true)";
-  return check.invalid("a store with tenants", bound, "one without");
 }
 
 /** Keyv takes any string, such as a URL or a query, so a long or malformed one is replaced by its hash. */

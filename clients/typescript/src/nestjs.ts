@@ -3,7 +3,7 @@
 
 import type { EventEmitter } from "node:events";
 import { isDeepStrictEqual } from "node:util";
-import { begin, bindCache, storeOf } from "./bound-calls.js";
+import { begin, bindCache, eventsOf, storeOf } from "./bound-calls.js";
 import { coversModule, wrapInterceptors } from "./cache-interceptor.js";
 import * as check from "./checks.js";
 import { CacheError, FailedPreconditionError } from "./errors.js";
@@ -62,7 +62,7 @@ export function protect<Module extends { module: object; providers?: unknown[] }
     if (!storeOf(cache.stores[0])!.hasTenants || coversModule(module.module)) return cache;
     throw new FailedPreconditionError(
       "CacheInterceptor could mix up tenants, because cacheservice cannot load the application's " +
-        "@nestjs/cache-manager and rxjs. Install them beside it, and bundle all three or none",
+        "@nestjs/cache-manager, @nestjs/core and rxjs. Install them beside it, and bundle all four or none",
     );
   };
   return { ...module, providers: [...(module.providers ?? []), { ...original, useFactory }] };
@@ -83,7 +83,7 @@ export function protectWrap<Cache extends CacheManager>(cache: Cache, options: C
   if (typeof options !== "object" || !options) throw check.invalid("options", "those of createCache", options);
   const entries = entriesOf(cache);
   const { store } = entries;
-  const events = cache.off("refresh", () => {}); // Removes nothing, and returns the cache's emitter.
+  const events = eventsOf(cache);
   // Version 8 has no number to ask for. It takes `ttl` as a rest parameter, to see whether it is omitted.
   const wrapper = new Wrapper(entries, events, (cache.set.length === 2 ? ruleOf8 : ruleUpTo7)(entries), options);
   cache.wrap = async (key: string, load: () => unknown, ...rest: [(Duration | WrapOptions)?, Duration?]) => {
@@ -94,8 +94,7 @@ export function protectWrap<Cache extends CacheManager>(cache: Cache, options: C
   };
   // Such as a value that Keyv cannot serialize. The store has reported its own errors.
   (cache.stores[0] as EventEmitter).on("error", (error) => error instanceof CacheError || store.report(error));
-  if (bindCache(cache)) wrapInterceptors(); // The store may be older than NestJS.
-  store.markProtected();
+  if (bindCache(cache, true)) wrapInterceptors(); // The store may be older than NestJS.
   return cache;
 }
 

@@ -59,7 +59,7 @@ test.each<Way>([
   ["a large set", "set_became_deletion", ({ client, key }) => client.set(key, LARGE).catch(() => {})],
   ["Keyv's large set", "set_became_deletion", ({ keyv, key }) => keyv.set(key, LARGE)],
   ["Keyv's refused set", "set_became_deletion", ({ client, keyv, key }) => refusing(client, () => keyv.set(key, 1))],
-  ["Keyv's expired set", "set_became_deletion", ({ keyv, key }) => keyv.store.set(key, "1", -1)],
+  ["Keyv's expired set", "set_became_deletion", ({ keyv, key }) => keyv.set(key, "1", -1)],
   ["wrap's negative ttl", "declined", ({ manager, key }) => manager.wrap(key, () => 1, -1)],
 ])("%s counts as %s", async (_, reason, call) => {
   const parts = connect();

@@ -4,10 +4,12 @@
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
+import { cpSync } from "node:fs";
 import { CACHE_MANAGER, CacheInterceptor, CacheKey, CacheModule, CacheTTL } from "@nestjs/cache-manager";
-import { Controller, Get, Module, UseInterceptors } from "@nestjs/common";
+import { Controller, Get, Inject, Module, UseInterceptors } from "@nestjs/common";
 import { APP_INTERCEPTOR, ExternalContextCreator, NestFactory } from "@nestjs/core";
 import { FastifyAdapter } from "@nestjs/platform-fastify";
+import { Cacheable } from "cacheable";
 import { Keyv } from "keyv";
 import { Observable, of, tap } from "rxjs";
 import { Client } from "cacheservice";
@@ -51,6 +53,19 @@ class Rewritten extends CacheInterceptor {
     return found ? of(found) : next.handle().pipe(tap(store));
   }
 }
+
+/** It is no subclass, so its calls have the tenant of the context in which it gets the response. */
+class Handwritten {
+  constructor(cache) {
+    this.cache = cache;
+  }
+  async intercept(context, next) {
+    const key = context.getArgByIndex(0).url;
+    const found = await this.cache.get(key);
+    return found ? of(found) : next.handle().pipe(tap((response) => void this.cache.set(key, response)));
+  }
+}
+Inject(CACHE_MANAGER)(Handwritten, undefined, 0);
 
 /** Its calls come after those of the cache's interceptor, and must have the tenant that it names. */
 class Outer {
@@ -110,6 +125,7 @@ const options = (given = {}, ...others) => ({
   stores: [...others, new KeyvStore(client, { prefix: `keyv:${randomUUID()}:`, ...given })],
   ttl: HOUR_MS,
 });
+const cacheable = (layer, given) => ({ stores: [new Cacheable({ [layer]: options(given).stores[0] })], ttl: HOUR_MS });
 const TENANTS = ["a", "b", "opener", "a", "b", "", ""];
 const CACHED = ["a 1", "b 2", "opener 3", "a 1", "b 2", " 4", " 5"];
 const UNCACHED = TENANTS.map((tenant, row) => `${tenant} ${row + 1}`);
@@ -123,17 +139,25 @@ const SAFE = {
 };
 for (const [name, setup] of Object.entries({
   allowed: () => ({ module: CacheModule.register(options({ allowTenants: true })) }),
+  cacheable: () => ({ module: CacheModule.register(cacheable("primary", { allowTenants: true })) }),
   ...SAFE,
 })) {
   await using app = await start(setup());
   for (const route of [...Object.keys(HANDLERS), "forever", "resolver"]) {
     assert.deepEqual(await app.ask(route, TENANTS), CACHED, `${name} ${route}`);
   }
-  if (name !== "rewritten") assert.deepEqual(await app.ask("expired", TENANTS), UNCACHED, name);
+  const expiresAtOnce = name !== "rewritten" && name !== "cacheable"; // Cacheable 2 ignores a negative time.
+  if (expiresAtOnce) assert.deepEqual(await app.ask("expired", TENANTS), UNCACHED, name);
   assert.deepEqual(await Promise.all(["a", "auditor"].map((it) => as(it, () => app.cache.get("seen")))), [
     undefined,
     true,
   ]);
+}
+{
+  await using app = await start({ module: protect(CacheModule.register(options())), interceptor: Handwritten });
+  for (const route of ["observable", "several"]) {
+    assert.deepEqual(await app.ask(route, TENANTS.filter(Boolean)), CACHED.slice(0, -2), `handwritten ${route}`);
+  }
 }
 assert.deepEqual(
   errors.filter((message) => !message.includes("keep running without the cache")),
@@ -141,9 +165,19 @@ assert.deepEqual(
 );
 
 for (const given of [{}, { allowTenants: true }]) {
-  await using app = await start({ module: CacheModule.register(options(given, new Keyv())) });
-  errors.length = 0;
-  assert.deepEqual(await app.ask("promise", TENANTS), UNCACHED, "below a store in memory");
-  assert.match(errors[0], /protect|one KeyvStore/);
+  for (const belowMemory of [options(given, new Keyv()), cacheable("secondary", given)]) {
+    await using app = await start({ module: CacheModule.register(belowMemory) });
+    errors.length = 0;
+    assert.deepEqual(await app.ask("promise", TENANTS), UNCACHED, "below a store in memory");
+    assert.match(errors[0], /protect|one KeyvStore/);
+  }
+}
+
+{
+  // A library of the application has a copy of the package to itself.
+  cpSync("node_modules/cacheservice", "node_modules/copy", { recursive: true });
+  const copy = await import("copy/nestjs");
+  await using app = await start({ module: copy.protect(CacheModule.register(options())) });
+  assert.deepEqual(await app.ask("observable", TENANTS), CACHED, "with two copies");
 }
 await client.close();

@@ -105,4 +105,34 @@ await assert.rejects(
   /tenant must be/,
 );
 await assert.rejects(createCache({ stores: [keyvOf()] }).wrap("row", load), /protect/);
+await assert.rejects(createCache({ stores: [protectKeyv(keyvOf())] }).wrap("row", load), /protect/);
+
+{
+  // Two modules have the same options, and only one has the protection.
+  const store = new KeyvStore(client, { prefix: `keyv:${randomUUID()}:` });
+  const [first, second] = [1, 2].map(() => createCache({ stores: [new Keyv({ store })] }));
+  assert.equal(await protectWrap(first, {}).wrap("row", load), "new");
+  await assert.rejects(second.wrap("other", load), /protect/);
+}
+
+// A key may begin with the namespace. Only for Keyv 5 with its prefix is that the same key as the rest.
+for (const [namespace, key, forOthers] of [
+  ["user", "user:plan:1", undefined],
+  ["plan", "plan:1", "a"],
+]) {
+  const keyv = keyvOf({ namespace, useKeyPrefix: false }, { prefix: `keyv:${randomUUID()}:` });
+  const cache = protectWrap(createCache({ stores: [keyv] }), {});
+  await as("a", () => cache.set(key, "a"));
+  assert.equal(await as("b", () => cache.get(key)), forOthers, key);
+}
+
+{
+  // A listener deletes another tenant's entry.
+  const [cache, deletions] = [protectedCache({}), []];
+  for (const name of ["a", "c"]) await as(name, () => cache.set("sum", name));
+  cache.on("del", () => deletions.push(as("c", () => cache.stores[0].delete("sum"))));
+  await as("a", () => cache.del("row"));
+  await Promise.all(deletions);
+  assert.deepEqual(await Promise.all(["a", "c"].map((name) => as(name, () => cache.get("sum")))), ["a", undefined]);
+}
 await client.close();
