@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 from urllib.parse import unquote
 
@@ -16,11 +15,10 @@ from cacheservice.key_filters import FIELD_TYPES
 from cacheservice.tools.follow.kinds import ANYTHING, ColumnKind, Kinds, by_group, spellings
 from cacheservice.tools.follow.mapping import Template
 from cacheservice.tools.follow.problems import Problem
+from cacheservice.tools.follow.sampler import CHECKED_PAGES, take_sample
 
-SAMPLE_ENTRIES: Final = 10_000
-"""For each prefix."""
-_SAMPLE_SECONDS: Final = 15
-"""For each prefix. A scan for a rare one passes all other keys."""
+_TAGGED_KEYS: Final = 500
+"""Keys under each prefix whose tags are read."""
 _EXAMPLES: Final = 5
 
 _UNDECLARED: Final = r"'-?[0-9.]+'|[A-Z]\w*\(([A-Z][A-Z0-9_]*|'.*')\)|(UUID|Decimal|date)\([-.0-9a-f]+\)"
@@ -87,8 +85,9 @@ async def sample_entries(cache: Client, tables: Kinds) -> list[Problem]:
     reach, problems, notes = Reach(tables), list[str](), list[str]()
     prefixes = {prefix for table in tables for prefix in table.prefixes}
     named = tuple(each.literals[0] for table in tables for each in table.templates if not each.is_tag)
+    has_tags = any(each.is_tag for table in tables for each in table.templates)
     for prefix in sorted(prefixes):
-        entries = await _sample(cache, prefix, notes)
+        entries = await _sample(cache, prefix, lambda key: has_tags and not reach.includes(key, ()), notes)
         if prefix.endswith(MARK):  # It has all keys that tenants have in the namespace.
             entries = {key: tags for key, tags in entries.items() if caller_key(key).startswith(named)}
         elif not any(each.tenant for table in tables if prefix in table.prefixes for each in table.templates):
@@ -114,22 +113,26 @@ async def sample_entries(cache: Client, tables: Kinds) -> list[Problem]:
     return [*map(Problem, problems), *(Problem(text, is_note=True) for text in notes)]
 
 
-async def _sample(cache: Client, prefix: str, notes: list[str]) -> dict[str, tuple[str, ...]]:
-    """Returns tags by key."""
+async def _sample(
+    cache: Client, prefix: str, needs_tags: Callable[[str], bool], notes: list[str]
+) -> dict[str, tuple[str, ...]]:
+    """Returns tags by key. Leaves out the keys whose tags are needed, and were not read."""
     entries: dict[str, tuple[str, ...]] = {}
-    scan = cache.scan(prefix)
+    token, tagged, unreachable = "", _TAGGED_KEYS, set[str]()
     try:
-        async with asyncio.timeout(_SAMPLE_SECONDS):
-            async for entry in scan:
-                entries[entry.key] = entry.tags
-                if len(entries) == SAMPLE_ENTRIES:
-                    break
+        for _ in range(CHECKED_PAGES):
+            sample = await take_sample(cache, prefix, "*", token, needs_tags, tagged)
+            entries |= {key: () for key in sample.keys if not needs_tags(key)} | sample.tags
+            token, tagged = sample.next_token, tagged - len(sample.tags)
+            unreachable.update(sample.unreachable)
+            if not (token and tagged):
+                break
+        if token and len(entries) < _TAGGED_KEYS:
+            notes.append(f"only {len(entries):,} keys under {prefix!r} were sampled, among many others")
     except PermissionDenied:
         notes.append(f"the keys under {prefix!r} were not sampled, which needs the right to read them")
-    except TimeoutError:
-        notes.append(f"only {len(entries):,} keys under {prefix!r} were sampled in {_SAMPLE_SECONDS} seconds")
-    if scan.unreachable:
-        notes.append(f"the keys under {prefix!r} on {', '.join(scan.unreachable)} were not sampled")
+    if unreachable:
+        notes.append(f"the keys under {prefix!r} on {', '.join(sorted(unreachable))} were not sampled")
     return entries
 
 

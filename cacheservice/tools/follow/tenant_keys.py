@@ -3,9 +3,10 @@
 That is so if a template has no tenant, or if the mapping spells tenants differently than the services do.
 Tenants may also have left, or live in another database. So a spelling is doubted only as long as no sampled
 tenant has fitted, and only if the column cannot hold the tenant, or a followed schema's name contains it.
+A tenant that differs from a followed one only in case or punctuation is always doubted.
 
-A sample is one page of a scan with a pattern, for which a node looks at a bounded part of its keys. The next
-sample continues there, except after a finding: that page is read again until the finding is gone.
+Each sample continues where the last has ended, except after a finding: that page is read again until the
+finding is gone.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
@@ -30,15 +30,11 @@ from cacheservice.tools.follow.kinds import ColumnKind, Kinds, by_group
 from cacheservice.tools.follow.mapping import ANY_SCHEMA, Field, Table, Template
 from cacheservice.tools.follow.problems import Problem
 from cacheservice.tools.follow.sample import pattern_of
-from cacheservice.v1.cache_pb2 import ScanRequest
-from cacheservice.v1.explain_pb2 import ExplainRequest
+from cacheservice.tools.follow.sampler import CHECKED_PAGES, take_sample
 
-_PAGE_KEYS: Final = 200
 _PREFIXES_PER_ROUND: Final = 16
 _TAGGED_KEYS: Final = 5
 """Keys of a page whose tags are read, which takes a call for each."""
-_CHECKED_PAGES: Final = 20
-"""For each prefix, by `follow --check`."""
 
 
 class _Rule(NamedTuple):
@@ -51,6 +47,8 @@ class _Rule(NamedTuple):
     """The tenants that it can name."""
     schemas: str
     """The names of the followed ones, as `_letters`."""
+    lookalikes: frozenset[str]
+    """Their tenants, as `_letters`."""
 
     def spells(self, name: str) -> bool:
         return any(each.fullmatch(text) for each in self.patterns for text in (name, unquote(name)))
@@ -63,7 +61,8 @@ class _Rule(NamedTuple):
     def is_meant_for(self, tenant: str) -> bool:
         if self.template.tenant != ANY_SCHEMA or not self.table.schemas:
             return True
-        return _letters(tenant) in self.schemas and not self.table.schemas.excludes_tenant(tenant)
+        is_similar = (letters := _letters(tenant)) in self.lookalikes or letters in self.schemas
+        return is_similar and not self.table.schemas.excludes_tenant(tenant)
 
 
 @dataclass
@@ -102,7 +101,7 @@ class TenantKeys:
         """Takes several samples under each prefix. Raises if the cache fails."""
         self._learn(kinds)
         for prefix, place in self._places.items():
-            for _ in range(_CHECKED_PAGES):
+            for _ in range(CHECKED_PAGES):
                 await self._sample(prefix)
                 if place.findings or not place.token:
                     break
@@ -120,38 +119,31 @@ class TenantKeys:
 
     async def _sample(self, prefix: str) -> None:
         place = self._places[prefix]
-        request = ScanRequest(
-            prefix=prefix,
-            patterns=[f"*{MARK}*"],
-            page_size=_PAGE_KEYS,
-            page_token=place.token,
-            read_only=True,
-        )
+        starts = tuple(start for each in self._rules if each.template.is_tag for start in _starts(each))
+
+        def may_have_tag(key: str) -> bool:
+            return caller_key(key) != key and caller_key(key).startswith(starts)
+
         try:
-            page = await self._cache.scan_page(request)
-            keys = sorted({each.key for each in page.entries if caller_key(each.key) != each.key})
-            names = [(key, False) for key in keys] + [(tag, True) for tag in await self._tags_of(keys)]
+            page = await take_sample(
+                self._cache, prefix, f"*{MARK}*", place.token, may_have_tag, _TAGGED_KEYS
+            )
         except PermissionDenied:
             self._places[prefix].findings = {}
             return
+        names = [(key, False) for key in page.keys if caller_key(key) != key]
+        names += [(tag, True) for tags in page.tags.values() for tag in tags if caller_tag(tag) != tag]
         missed = [found for name, is_tag in names for found in self._missed(name, is_tag=is_tag)]
         findings = {}
         for rule, name in missed:
-            if rule.template.tenant is None or rule.table not in self._fitting:
+            is_lookalike = _letters(_tenant_of(name, is_tag=rule.template.is_tag)) in rule.lookalikes
+            if rule.template.tenant is None or is_lookalike or rule.table not in self._fitting:
                 subject = rule.table, rule.template.text
                 if subject not in findings:  # Another example is no new problem for the log.
                     findings[subject] = place.findings.get(subject) or _problem(rule, name)
         place.findings = findings
         if not findings:
-            place.token = page.next_page_token
-
-    async def _tags_of(self, keys: list[str]) -> list[str]:
-        """Returns the tenants' own tags of some of the entries that may have a mapped one."""
-        starts = tuple(start for each in self._rules if each.template.is_tag for start in _starts(each))
-        tags = list[str]()
-        for key in islice((each for each in keys if caller_key(each).startswith(starts)), _TAGGED_KEYS):
-            tags += await _read_tags(self._cache, key)
-        return [tag for tag in tags if caller_tag(tag) != tag]
+            place.token = page.next_token
 
     def _missed(self, stored: str, *, is_tag: bool) -> list[tuple[_Rule, str]]:
         """Returns the rules that are meant for a tenant's key or tag, unless one of them can name it."""
@@ -204,10 +196,11 @@ def _rules(kinds: Kinds) -> Iterator[_Rule]:
             t.tenant for each in members[table] for t in each.templates if type(t.tenant) is str
         )
         schemas = " ".join(_letters(each.schema) for each in members[table])
+        lookalikes = frozenset(map(_letters, tenants))
         for template in table.templates:
             layouts = {template.literals, KeyLayout.of(template.literals).literals}
             patterns = [pattern_of(template, literals, columns, table.null) for literals in layouts]
-            yield _Rule(table, template, patterns, _tenants(template, columns, tenants), schemas)
+            yield _Rule(table, template, patterns, _tenants(template, columns, tenants), schemas, lookalikes)
 
 
 def _letters(name: str) -> str:
@@ -233,15 +226,6 @@ def _tenant_of(stored: str, *, is_tag: bool) -> str:
     if is_tag or ":" not in stored:
         return unquote(stored.rpartition(MARK)[2])
     return unquote(stored.split(":", 2)[1].removeprefix(MARK))
-
-
-async def _read_tags(cache: Client, key: str) -> list[str]:
-    """Counts as no read of the entry."""
-    request = ExplainRequest(key=key)
-    response = await cache.nodes.call(
-        lambda node, timeout: node.explain.Explain(request, timeout=timeout), idempotent=True
-    )
-    return list(response.entry.tags)
 
 
 def _problem(rule: _Rule, name: str) -> Problem:

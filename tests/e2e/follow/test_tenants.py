@@ -9,12 +9,14 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from cacheservice import SyncClient
+from cacheservice import Client, SyncClient
 from cacheservice.cli.main import app
 from cacheservice.client.tenants import Scope
 from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.testing.mysql import Mysql
 from cacheservice.testing.postgres import Postgres
+from cacheservice.tools.follow.sampler import CHECKED_PAGES
+from cacheservice.v1.cache_pb2 import ScanRequest
 from tests.e2e.follow.conftest import require_mysql, require_postgres
 from tests.e2e.follow.running import Follow, Running, followers, removed
 
@@ -198,6 +200,42 @@ def test_entries_that_the_mapping_cannot_name_are_a_problem(
         assert (done.exit_code, advice in done.output) == (1, True), done.output
     cache.delete(key)
     assert problems(follower) == 0
+
+
+@pytest.mark.parametrize("any_server", ["postgres"], indirect=True)
+def test_one_tenant_that_is_spelt_otherwise_is_a_problem(
+    database: Database, cache: SyncClient, follow: Follow
+) -> None:
+    database.sql(sign_up("t_big_shop"))
+    follower = follow(MATCHED)
+    cache.set_many(dict.fromkeys([A, Scope("shop").key("user:1")], b"old"))
+    assert problems(follower) == 0
+    cache.set(Scope("Big-Shop").key("user:1"), b"old")
+    assert problems(follower) == 1
+
+
+@pytest.mark.parametrize("any_server", ["postgres"], indirect=True)
+def test_the_check_takes_a_bounded_sample(
+    database: Database, cache: SyncClient, node: NodeProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests, scan_page = list[ScanRequest](), Client.scan_page
+
+    def record(client: Client, request: ScanRequest) -> Any:
+        requests.append(request)
+        return scan_page(client, request)
+
+    monkeypatch.setattr(Client, "scan_page", record)
+    for start in range(0, 10_000, 1_000):
+        cache.set_many({f"invoice:'{start + number}'": b"" for number in range(1_000)})
+    cache.set("p:1", b"", tags=["of:1"])
+    cache.set("p:2", b"", tags=["of:two"])
+    mapping = INVOICES + '[tables."t_a.users"]\ntags = ["of:{id}"]\ntagged_prefixes = ["p:"]'
+    output = check(database.url, node, tmp_path, mapping).output
+    assert "sampled entries under 'invoice:'" in output
+    assert all(each.patterns and each.read_only for each in requests)
+    assert 0 < sum(each.prefix == "invoice:" for each in requests) <= CHECKED_PAGES
+    cache.invalidate_prefix("invoice:")
+    assert "1 of 2 sampled entries under 'p:'" in check(database.url, node, tmp_path, mapping).output
 
 
 @pytest.mark.parametrize("nobody", ["NULL", "''", "' '"])

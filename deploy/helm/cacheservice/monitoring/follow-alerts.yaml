@@ -18,8 +18,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: A mapped table cannot be followed exactly
-          description: It is flushed instead. The followers' logs say what to do.
+          summary: The follower may miss changes of a mapped table
+          description: Either the table is flushed instead, or the cache may serve rows that have changed. The followers' logs say which, and what to do.
           runbook_url: docs/operations/runbook.md#changes-in-the-database-are-not-followed
 
       - alert: CacheserviceFollowFlushesOften
