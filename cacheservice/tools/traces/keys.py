@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from cacheservice.limits import MAX_TTL_SECONDS
-from cacheservice.tools.traces.request import Doubt, Ignored, LogFormat, Request, quote_line
+from cacheservice.tools.traces.request import Doubt, Ignored, LogFormat, Request, lines_of, quote_line
 from cacheservice.tools.traces.research import has_research_columns
 from cacheservice.tools.traces.tables import (
     DELIMITERS,
@@ -70,12 +70,20 @@ def has_columns(line: str) -> bool:
 
 
 def is_log(head: bytes) -> bool:
-    """Whether the text is no mere list of keys: it names columns or operations, or repeats rows."""
-    table = _layout(head)
+    """Whether the text is no mere list of keys.
+
+    A log names columns or operations. Otherwise all its lines are rows, which repeat or begin with a quote.
+    """
+    table, lines = _layout(head), lines_of(head)
     if table.names:
-        return len(table.names) > 1 or table.skipped > 1
-    rows = [tuple(row) for row in first_rows(table, head) if len(row) > 1 and _fits(row)]
-    return any(any(row[3:]) for row in rows) or len(set(rows)) < len(rows)
+        return len(table.names) > 1 or table.skipped > 1 or table.delimiter in lines[0]
+    every = first_rows(table, head)
+    rows = [tuple(row) for row in every if len(row) > 1 and _fits(row)]
+    if any(any(row[3:]) for row in rows):
+        return True
+    return 0 < len(rows) == len(every) and (
+        len(set(rows)) < len(rows) or all(line[0] == '"' for line in lines)
+    )
 
 
 def _layout(head: bytes) -> Table:

@@ -26,7 +26,7 @@ from cacheservice.tools.traces.request import (
     lines_of,
     quote_line,
 )
-from cacheservice.tools.traces.tables import column_name
+from cacheservice.tools.traces.tables import MARKUP, column_name
 
 _MAX_JSON_CHARACTERS: Final = 64 << 20
 """Of one value, such as an array."""
@@ -74,7 +74,7 @@ def _read(head: bytes, file: BinaryIO) -> Iterator[Request | Ignored]:
         lines = (line.removesuffix("\n") for line in lines)
         if first and _JSON.match(first[0]):
             return map(_request, _of_json(lines))
-        return map(_request, _of_table(lines) if _is_table(first) else _of_lines(first, lines))
+        return map(_request, _of_table(first, lines) if _is_table(first) else _of_lines(first, lines))
 
     return by_lines(requests)(head, file)
 
@@ -117,9 +117,10 @@ def _keys_in(value: object) -> Iterator[str]:
             raise MalformedRecord(json.dumps(value), 'JSON must have strings, or objects with a string "key"')
 
 
-def _of_table(lines: Iterator[str]) -> Iterator[str]:
-    """Reads the aligned tables of psql and mysql."""
-    names, count = list[str](), 0
+def _of_table(first: list[str], lines: Iterator[str]) -> Iterator[str]:
+    """Reads the aligned tables of psql and mysql. With --skip-column-names, a frame has only rows."""
+    has_header = len(first) > 3 and _RULE.fullmatch(first[2].rstrip())
+    names, count = ["key"] if re.fullmatch(r"\+-+\+", first[0].rstrip()) and not has_header else [], 0
     for line in lines:
         if _RULE.fullmatch(line.rstrip()):
             continue
@@ -149,9 +150,10 @@ def _of_table(lines: Iterator[str]) -> Iterator[str]:
 def _of_lines(first: list[str], lines: Iterator[str]) -> Iterator[str]:
     header = first[0] if first and _is_header(first[0]) else None
     indent = " " if all(line.startswith(" ") for line in first) else ""  # Of psql --tuples-only.
-    separators = [each for each in ",;|" if header is None and all(each in line for line in first)]
+    rows = first[1:] if _may_be_header(first) else first
+    separators = [each for each in ",;|" if header is None and all(each in line for line in rows)]
     for line in lines:
-        if line == header or (header and _FOOTER.fullmatch(line)):
+        if line == header or MARKUP.match(line) or (header and _FOOTER.fullmatch(line)):
             continue
         if scanned := _SCANNED.fullmatch(line):
             if not scanned[2].startswith("bytes"):
@@ -173,7 +175,10 @@ def _doubt(line: str, separators: list[str], *, has_header: bool) -> str:
     if line != line.strip() or "\t" in line or (" " in line and not has_header):
         return "it has spaces or tabs, so it may be a remark or a row. Put such a key in quotes"
     if not has_header and (separators or has_columns(line)):
-        return "it may be one key, or a row. Name a table's columns in a first line, such as key,size"
+        return (
+            "it may be one key, or a row. Print only the keys, or CSV with a first line such as key,size."
+            " For an access log of key,size without that line, add --format keys"
+        )
     return ""
 
 
@@ -193,13 +198,17 @@ def _unquoted(text: str, *, is_csv: bool) -> str | None:
     return text[1:-1].replace('""', '"') if _CSV_TEXT.fullmatch(text) else None
 
 
+def _may_be_header(lines: list[str]) -> bool:
+    """Whether only the first line has no namespace, or is no number."""
+    first, *others = lines or [""]
+    if not others or ":" in first or MARKUP.match(first):
+        return False
+    return all(":" in line for line in others) or (all(map(str.isdecimal, others)) and not first.isdecimal())
+
+
 def _doubts(head: bytes) -> Iterator[Doubt]:
-    first, *others = lines_of(head) or [""]
-    if (
-        others
-        and all(":" in line for line in others)
-        and not (":" in first or _is_header(first) or has_frame(head))
-    ):
+    lines = lines_of(head)
+    if _may_be_header(lines) and not (_is_header(first := lines[0]) or has_frame(head)):
         yield Doubt(f"{quote_line(first)} is taken for a key. If it names the column, call that key")
 
 

@@ -15,7 +15,7 @@ Row = list[str]
 DELIMITERS: Final = ",;\t"
 _MAX_TITLE_LINES: Final = 10
 _SYNONYMS: Final = {"keys": "key", "cache_key": "key", "operation": "op", "time_to_live": "ttl"}
-_MARKUP: Final = re.compile(r"(sep=.|```\w*)\s*$")
+MARKUP: Final = re.compile(r"(sep=.|```\w*)\s*$")
 """Lines that are no rows: Excel's declaration of the delimiter, and the fences of Markdown."""
 _VALUE: Final = re.compile(r"[\d.,]+|get|set|delete")
 
@@ -33,7 +33,7 @@ class Table(NamedTuple):
         """Yields the rows below the header, except empty ones. Raises csv.Error."""
         lines = iter(lines)
         header = [cells_of(line, self.delimiter) for line in islice(lines, self.skipped)][-1:]
-        lines = filterfalse(_MARKUP.match, lines)
+        lines = filterfalse(MARKUP.match, lines)
         for row in csv.reader(lines, delimiter=self.delimiter, skipinitialspace=True, strict=True):
             if any(row) and row not in header:  # Files that were joined repeat it.
                 yield row
@@ -49,7 +49,7 @@ def table_of(head: bytes, fits: Callable[[Row], bool] = lambda _: False) -> Tabl
         delimiter = max(DELIMITERS, key=line.count)
         names = tuple(map(column_name, cells_of(line.rstrip(delimiter), delimiter)))
         # Alone in its line, and below what may be keys, `key` is one of them.
-        is_apart = len(names) > 1 or all(" " in title or _MARKUP.match(title) for title in lines[:number])
+        is_apart = len(names) > 1 or all(" " in title or MARKUP.match(title) for title in lines[:number])
         if "key" in names and is_apart and not any(map(_VALUE.fullmatch, names)):
             return Table(delimiter, names, number + 1)
 

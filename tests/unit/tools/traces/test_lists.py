@@ -38,6 +38,8 @@ def keys_of(folder: Path, text: str, name: str | None = None) -> list[str]:
         ("?column?\np:1\np:2\n(2 rows)\n", PAIR),
         (MYSQL * 2 + "4 rows in set (0.00 sec)\n", PAIR * 2),
         ("+---+-----+\n| n | key |\n+---+-----+\n| 1 | p:1 |\n+---+-----+\n", ["p:1"]),
+        ("+-----+\n| p:1 |\n| p:2 |\n+-----+\n", PAIR),
+        ("+-----+\n| p:1 |\n+-----+\n", ["p:1"]),
         ("concat('p:', id)\np:1\np:2\n", PAIR),
         ("id\tcache_key\n1\tp:1\n2\tp:2\n", PAIR),
         ('[\n  "p:1",\n  "p:]"\n]\n["p:2"]\n', ["p:1", "p:]", "p:2"]),
@@ -48,6 +50,9 @@ def keys_of(folder: Path, text: str, name: str | None = None) -> list[str]:
         ('\ufeffkey,size\n"p:1,2",3\n\ufeffkey,size\np:2,4\n', ["p:1,2", "p:2"]),
         ("key;size\ngeo:52;13\n", ["geo:52"]),
         ("p:1,10\np:2,10,,get\n", PAIR),
+        ('"p:1",10\n"p:1,2",20\n', ["p:1", "p:1,2"]),
+        ("key,\r\np:1,\r\n,\r\np:2,\r\n", PAIR),
+        ("```\np:1\np:2\n```\n", PAIR),
     ],
 )
 def test_keys_stay_whole(tmp_path: Path, text: str, keys: list[str] | None) -> None:
@@ -59,6 +64,8 @@ def test_keys_stay_whole(tmp_path: Path, text: str, keys: list[str] | None) -> N
     [
         ("p:1\ncompare:17,42\n", "line 2: 'compare:17,42': it may be one key, or a row"),
         ("p:1\n" * 20_000 + "compare:17,42\n", "line 20001"),
+        ("p:1\ncompare:17,42\n" * 2, "line 2.*--format keys.*--format list"),
+        ("SET\n1|p:1\n2|p:2\n", "one key, or a row"),
         ("geo:52;13\n", "one key, or a row"),
         ("p:1,\np:2\n", "one key, or a row"),
         ("p:1,Ada\np:2,Bob\n", "one key, or a row"),
@@ -95,7 +102,11 @@ def test_the_format_settles_a_doubt(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("text", "keys", "words"),
-    [("name\np:1\n", ["name", "p:1"], "is taken for a key"), ("a,1\na,1\n", ["a", "a"], "taken to end")],
+    [
+        ("name\np:1\n", ["name", "p:1"], "is taken for a key"),
+        ("id\n7\n", ["id", "7"], "is taken for a key"),
+        ("a,1\na,1\n", ["a", "a"], "taken to end"),
+    ],
 )
 def test_a_guess_is_named(
     tmp_path: Path, text: str, keys: list[str], words: str, caplog: pytest.LogCaptureFixture
