@@ -505,6 +505,7 @@ def test_text_is_not_rounded_for_a_comparison(
         ("", "read_csv('@p.csv', all_varchar = true)"),
         ("", "READ_PARQUET /* ) */ (['@p.parquet']) AS p(price)"),
         ("", "read_json_auto('@p.json')"),
+        ("", "p.parquet"),
         ("", "(SELECT price, filename FROM read_parquet('@*.parquet'))"),
         ("", "(SELECT content AS price FROM read_text('@p.txt'))"),
         ("", "(FROM t WHERE EXISTS (FROM glob('@*')))"),
@@ -515,7 +516,10 @@ def test_text_is_not_rounded_for_a_comparison(
         ("", "query_table('@p.json')"),
     ],
 )
-def test_no_reader_lets_text_be_rounded(cache: SyncClient, tmp_path: Path, setup: str, source: str) -> None:
+def test_no_reader_lets_text_be_rounded(
+    cache: SyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setup: str, source: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
     tables = {"t": cache.table(stored(cache, b'{"price": "19.99"}'))}
 
     def rows(query: str) -> list[Any]:
@@ -525,11 +529,16 @@ def test_no_reader_lets_text_be_rounded(cache: SyncClient, tmp_path: Path, setup
     for suffix in ("csv", "json", "parquet"):
         cache.sql(f"COPY (SELECT '19.99' AS price) TO '{tmp_path}/p.{suffix}'")
     query = f"SELECT price FROM {source} WHERE"
-    for refused in (f"{query} price = 20", f"PIVOT ({query} price = 20) ON price"):
+    for refused in (
+        f"{query} price = 20",
+        f"PIVOT ({query} price = 20) ON price",
+        f"SUMMARIZE {query} price = 20",
+    ):
         with pytest.raises(InvalidArgument, match="would be rounded"):
             rows(refused)
     assert rows(f"{query} price::DOUBLE < 20 AND price = '19.99' AND length(price) = 5") == [("19.99",)]
-    if "TEMP" not in setup and "MACRO" not in setup and "query" not in source:
+    if "MACRO" not in setup and "query" not in source:
+        assert rows(f"SUMMARIZE {query} true")[0][2] == "19.99"
         assert rows(f"{query} price::INTEGER = 20") == [("19.99",)]
 
 
@@ -540,12 +549,32 @@ def test_no_reader_lets_text_be_rounded(cache: SyncClient, tmp_path: Path, setup
         "SELECT max(q.price) FROM range(1), \"@p.json\" q WHERE '@p.csv' IS DISTINCT FROM '@p.json'",
         "CREATE TABLE c AS FROM read_csv('@p.csv', header = true); SELECT max(price) FROM c",
         "SELECT max(price) FROM read_json_auto(['@p.json'])",
+        "SELECT max(price) FROM p.csv",
+        "SELECT max(price) FROM 'p''s.csv'",
+        "SELECT max(price) FROM read_csv('p.csv', /* no options */)",
     ],
 )
-def test_a_file_gets_the_types_of_all_its_rows(cache: SyncClient, tmp_path: Path, query: str) -> None:
-    (tmp_path / "p.csv").write_text("price\n" + "1\n" * 30_000 + "19.99\n")
+def test_a_file_gets_the_types_of_all_its_rows(
+    cache: SyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, query: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("p.csv", "p's.csv"):
+        (tmp_path / name).write_text("price\n" + "1\n" * 30_000 + "19.99\n")
     (tmp_path / "p.json").write_text('{"price":1}\n' * 30_000 + '{"price":19.99}\n')
     assert cache.sql(query.replace("@", f"{tmp_path}/")).rows() == [(19.99,)]
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        'WITH "p.csv" AS (SELECT 7) FROM "p.csv"',
+        'CREATE TABLE "p.csv" AS SELECT 7; FROM "p.csv"',
+        "CREATE SCHEMA p; CREATE TABLE p.csv AS SELECT 7; FROM p.csv",
+        "SELECT p.json FROM (SELECT 7 AS json) p",
+    ],
+)
+def test_a_name_like_that_of_a_file_keeps_its_meaning(cache: SyncClient, query: str) -> None:
+    assert cache.sql(query).rows() == [(7,)]
 
 
 @pytest.mark.parametrize(

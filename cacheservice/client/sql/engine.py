@@ -138,7 +138,7 @@ class QueryEngine:
             reading.stop()
 
     def _checked(self, statement: str, parameters: Parameters, tables: Mapping[str, object]) -> str:
-        statement = with_whole_samples(self._database, statement, self._tables)
+        statement = with_whole_samples(self._database, statement)
         refuse_rounding(self._database, statement, parameters, tables, self._definitions)
         if {"view", "macro", "function"} & set(map(str.lower, _identifiers(statement))):
             self._definitions.append(statement)

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import duckdb
 
-from cacheservice.client.sql.tokens import FILE, groups, quoted, tokens
+from cacheservice.client.sql.tokens import FILE, file_name, groups, quoted, tokens
 from cacheservice.errors import InvalidArgument
 
 Parameters = Sequence[Any] | Mapping[str, Any]
@@ -34,7 +34,12 @@ SELECT DISTINCT function_name FROM duckdb_functions()
 WHERE function_type = 'table' AND function_name NOT IN ('query', 'query_table')
 """
 """Those two can hold comparisons, which a table in their place would hide."""
-_VIEWS: Final = "SELECT view_name, sql FROM duckdb_views() WHERE NOT (internal OR temporary)"
+_VIEWS: Final = (
+    "SELECT view_name, sql, temporary FROM duckdb_views() WHERE NOT internal ORDER BY temporary DESC"
+)
+_SUMMARIZE: Final = re.compile(r"\s*summarize\b\s*(?:(?=(select|from|with)\b)|)", re.IGNORECASE)
+_REGISTERED: Final = "__duckdb_source_"
+"""In the definition of the view that stands for a registered table."""
 _ADVICE: Final = 'so that "19.99" equals 20'
 
 
@@ -53,6 +58,8 @@ def refuse_rounding(
         for name, table in tables.items():
             stack.callback(database.register, name, table)
             database.register(name, database.sql(_empty(database, quoted(name))))
+        if summary := _SUMMARIZE.match(statement):  # Its own casts are of counts.
+            statement = ("" if summary[1] else "FROM ") + statement[summary.end() :]
         _check(database, _with_literals(statement, parameters), definitions)
 
 
@@ -91,17 +98,30 @@ def _reads_files(plan: dict[str, Any]) -> bool:
 
 
 def _replace_views(database: duckdb.DuckDBPyConnection, statement: str, stack: ExitStack) -> list[str]:
-    """Hides each view behind a temporary one that reads no files. Returns their definitions."""
-    definitions, views = [], database.execute(_VIEWS).fetchall()
-    for name, sql in views if any(name.lower() in statement.lower() for name, _ in views) else ():
+    """Puts a temporary view that reads no files in the place of each view. Returns their definitions."""
+    views = [each for each in database.execute(_VIEWS).fetchall() if _REGISTERED not in each[1]]
+    definitions, taken = list[str](), set[str]()
+    for name, sql, is_temporary in views if any(v[0].lower() in statement.lower() for v in views) else ():
         with suppress(duckdb.Error):
-            if sql.startswith((f"CREATE VIEW {name} ", f"CREATE VIEW {quoted(name)} ")):
-                definitions.append(
-                    "CREATE TEMP" + _without_files(database, sql, stack).removeprefix("CREATE")
-                )
+            rest = sql.removeprefix("CREATE TEMP VIEW " if is_temporary else "CREATE VIEW ")
+            if rest.startswith((f"{name} ", f"{quoted(name)} ")) and name.lower() not in taken:
+                taken.add(name.lower())
+                definitions.append(_without_files(database, f"CREATE TEMP VIEW {rest}", stack))
+                own, aside = quoted(name), quoted(f"{name} (set aside)")
+                if is_temporary:
+                    database.execute(f"ALTER VIEW temp.{own} RENAME TO {aside}")
+                    stack.callback(_undo, database, f"ALTER VIEW temp.{aside} RENAME TO {own}")
                 database.execute(definitions[-1])
-                stack.callback(database.execute, f"DROP VIEW temp.{quoted(name)}")
+                stack.callback(_undo, database, f"DROP VIEW temp.{own}")
     return definitions
+
+
+def _undo(database: duckdb.DuckDBPyConnection, statement: str) -> None:
+    """Outlasts Ctrl-C, or later queries would read the stand-in."""
+    while True:
+        with suppress(duckdb.InterruptException):
+            database.execute(statement)
+            return
 
 
 def _without_files(database: duckdb.DuckDBPyConnection, statement: str, stack: ExitStack) -> str:
@@ -117,7 +137,7 @@ def _without_files(database: duckdb.DuckDBPyConnection, statement: str, stack: E
                     parts += [text[done:start].decode(), f"({empty})"]
                     done = end
     statement = "".join([*parts, text[done:].decode()])
-    for name in {found[2].decode() for found in tokens(statement, FILE)}:
+    for name in set(map(file_name, tokens(statement, FILE))):
         with suppress(duckdb.Error):
             if _reads_files(_plan(database, f"FROM {quoted(name)}")):
                 database.register(name, database.sql(_empty(database, quoted(name))))

@@ -10,8 +10,11 @@ from typing import Final, NamedTuple
 import duckdb
 
 FILE: Final = re.compile(
-    rb"""(['"])([^'"]+\.([ct]sv|parquet|(?:nd)?jsonl?)(?:\.gz|\.zst)?)\1""", re.IGNORECASE
+    rb"""(?<!\.)(?:(')|("))?((?(1)(?:[^']|'')|(?(2)[^"]|[\w.]))+\.([ct]sv|parquet|(?:nd)?jsonl?)"""
+    rb"""(?:\.gz|\.zst)?)(?(1)'|(?(2)"|(?![\w.])))""",
+    re.IGNORECASE,
 )
+"""A file's name in either kind of quotes, or in none. The groups 3 and 4 are the name and its format."""
 _WORD: Final = re.compile(rb'"?(\w+)"?|\S')
 
 
@@ -27,6 +30,10 @@ class Group(NamedTuple):
 
 def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
+
+
+def file_name(file: re.Match[bytes]) -> str:
+    return file[3].decode().replace("''", "'") if file[1] else file[3].decode()
 
 
 def tokens(statement: str, pattern: re.Pattern[bytes]) -> Iterator[re.Match[bytes]]:
