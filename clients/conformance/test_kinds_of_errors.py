@@ -13,6 +13,7 @@ from cacheservice import Client
 from cacheservice.client.loading.load import SLOW_FAILURE_SECONDS
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.testing import LocalCluster, free_port
+from cacheservice.v1.cache_pb2 import ERROR_KIND_OUTAGE
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, Call, CallError
 from clients.conformance.proxy import Proxy
 from clients.conformance.stored import HOUR_MS, take_lease, until_stored
@@ -196,7 +197,10 @@ async def test_the_refusal_of_a_nested_load_is_an_outage(client: Adapter, raw: C
     paused = f"slow:{key}"
     for _ in range(2):
         failure = driver_pb2.ReleaseLeaseRequest(
-            key=paused, lease_token=await take_lease(raw, paused), error="no database"
+            key=paused,
+            lease_token=await take_lease(raw, paused),
+            error="no database",
+            error_kind=ERROR_KIND_OUTAGE,
         )
         await raw.nodes.at(raw.nodes.targets[0]).driver.ReleaseLease(failure)
     await expire(client, raw, key)
