@@ -227,7 +227,7 @@ class Table:
         self._splice(slot, start, start, text + self._store_entry(slot, packed))
         if TENANT_MARK in key:
             if self._tenants is None:
-                self._tenants = TenantColumn([0] * (len(rows) // _FIELDS))
+                self._tenants = TenantColumn(len(rows) // _FIELDS)
             self._tenants.set(slot, tenant_of(key))
         return slot
 
