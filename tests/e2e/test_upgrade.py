@@ -19,6 +19,7 @@ from cacheservice.client.cluster.placement import ring_of
 from cacheservice.client.tenants import Scope
 from cacheservice.driver.v1 import driver_pb2, driver_pb2_grpc
 from cacheservice.errors import ResourceExhausted
+from cacheservice.key_filters import Field, with_shapes
 from cacheservice.testing import NodeProcess, ProcessCluster
 from cacheservice.wire.ages import with_age
 from tests.e2e.load import Load
@@ -64,6 +65,11 @@ def start(folder: Path, source: Path | None) -> ProcessCluster:
     )
 
 
+def start_one(folder, source):
+    flags = {"folder": folder / str(bool(source)), "data_dir": folder / "data", "namespaces": NAMESPACES}
+    return settled(ProcessCluster(1, *PATIENT, source=source, redis_listen="127.0.0.1:0", **flags))
+
+
 def values_of(prefix: str) -> dict[str, bytes]:
     return {f"{prefix}:{number}": b"value %d" % number for number in range(100)}
 
@@ -106,6 +112,28 @@ async def test_a_rolling_update_and_its_rollback_are_not_noticed(tmp_path: Path,
         load = Load(cluster.addresses)
         await load.during(update_and_roll_back)
         await load.check(cluster.addresses)
+
+
+def test_comparisons_on_the_redis_port_wait_for_the_end_of_an_update(tmp_path: Path, baseline: Path) -> None:
+    def replies(node: NodeProcess, *commands: str) -> list[Any]:
+        with (
+            redis.Redis.from_url(node.redis_url, socket_timeout=30) as client,
+            client.pipeline(transaction=False) as pipeline,
+        ):
+            for command in commands:
+                pipeline.execute_command(*command.split())
+            return [str(each) for each in pipeline.execute(raise_on_error=False)]
+
+    flags: dict[str, Any] = {"folder": tmp_path, "redis_listen": "127.0.0.1:0"}
+    with ProcessCluster(1, *PATIENT, source=baseline, **flags) as cluster:
+        old, new = cluster["n1"], cluster.add("n2", source=None)
+        cluster.wait_converged()
+        for key in range(20):  # Each node is the primary of some.
+            stored, deleted, value = replies(new, f"SET {key} v", f"DELEX {key} IFEQ v", f"STRLEN {key}")
+            assert (stored, deleted.startswith("unknown command"), value) == ("True", True, "1")
+            # The older node would let a caller without the right to read ask this.
+            assert "IFNE is not supported" in replies(old, f"SET {key} w IFNE x")[0]
+        assert "unknown command" in replies(new, "MULTI", "DIGEST 0", "DISCARD")[1]
 
 
 def test_a_flush_costs_no_journaled_entry_during_an_update_or_after_its_rollback(
@@ -179,26 +207,61 @@ def test_removed_tenants_stay_removed_in_a_rollback_and_leave_the_baseline_room_
 
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 def test_the_files_of_a_crashed_node_keep_tenants_removed(tmp_path, baseline, is_rolled_back):
-    def node_of(source):
-        flags = {
-            "folder": tmp_path / str(bool(source)),
-            "data_dir": tmp_path / "data",
-            "namespaces": NAMESPACES,
-        }
-        return settled(ProcessCluster(1, *PATIENT, source=source, **flags))
-
-    with node_of(None) as cluster, SyncClient(cluster.addresses, timeout=30) as cache:
+    with start_one(tmp_path, None) as cluster, SyncClient(cluster.addresses, timeout=30) as cache:
         cache.set_many(everything := entries_of(range(400)))
         cluster.running[0].snapshot()
         for tenant in range(300):
             cache.invalidate_tenant(tenant)
         cluster.running[0].kill()
     with (
-        node_of(baseline if is_rolled_back else None) as cluster,
+        start_one(tmp_path, baseline if is_rolled_back else None) as cluster,
         SyncClient(cluster.addresses, timeout=30) as cache,
     ):
         assert cache.get_many(everything) == entries_of(range(300, 400))
         cache.flush_all()
+
+
+def test_the_baseline_knows_every_kind_of_record_that_removes_entries(baseline):
+    """A new kind must first be released for reading, or have an equivalent that the baseline honours."""
+    program = """
+from dataclasses import fields
+from cacheservice.key_filters import FIELD_TYPES, KeyFilter
+from cacheservice.node.tombstones.tombstones import RangeKind
+from cacheservice.persistence.blocks import KINDS
+print(list(RangeKind), KINDS, FIELD_TYPES, [each.name for each in fields(KeyFilter)])
+"""
+    old, new = (
+        subprocess.check_output([sys.executable, "-c", program], cwd=each) for each in (baseline, ROOT)
+    )
+    assert new == old
+
+
+def test_the_baseline_honours_each_removal_in_a_journal_and_keeps_the_other_entries(tmp_path, baseline):
+    removals = {
+        "product:flushed": lambda: cache.flush_all(),
+        "product:in database 0": lambda: client.flushdb(),
+        "order:key": lambda: cache.delete("order:key"),
+        "order:tag": lambda: cache.invalidate_tag("order:tag"),
+        "order:prefix": lambda: cache.invalidate_prefix("order:pre"),
+        "order:gradual tag": lambda: cache.invalidate_tag("order:gradual tag", over=600),
+        "order:gradual prefix": lambda: cache.invalidate_prefix("order:gradual p", over=600),
+        "order:7": lambda: cache.invalidate_prefix(with_shapes("order:", [[Field(["integer"], [], "")]])),
+        Scope("acme").key("order:1"): lambda: cache.invalidate_tenant("acme"),
+    }
+    kept = dict.fromkeys(["order:kept", Scope("globex").key("order:1")], b"v")
+    with (
+        start_one(tmp_path, None) as cluster,
+        SyncClient(cluster.addresses, timeout=30) as cache,
+        redis.Redis.from_url(cluster.running[0].redis_url) as client,
+    ):
+        cache.set_many(kept | {"product:flushed": b"old"})
+        cluster.running[0].snapshot()
+        for key, remove in removals.items():
+            cache.set(key, b"old", tags=[key])
+            remove()
+        cluster.running[0].kill()
+    with start_one(tmp_path, baseline) as cluster, SyncClient(cluster.addresses, timeout=30) as cache:
+        assert cache.get_many([*kept, *removals]) == kept
 
 
 def test_a_node_of_the_baseline_refuses_a_report_of_uncached_calls_and_nothing_else(
