@@ -45,8 +45,8 @@ Collect = Callable[[], Awaitable[list[Metric]]]
 
 
 def exporter_of_environment(signal: str) -> Any:
-    """Creates the OTLP exporter that OTEL_* variables configure; None if there is none or it is not
-    installed.
+    """Creates the OTLP exporter that OTEL_* variables configure; None if there is none, or it is not
+    installed or rejects them.
 
     `signal` is "metrics" or "traces". The exporter itself reads its endpoint and headers from
     OTEL_EXPORTER_OTLP_*.
@@ -58,10 +58,30 @@ def exporter_of_environment(signal: str) -> Any:
     exporter = _EXPORTERS.get(protocol, _DEFAULT_EXPORTER)
     # The exporter would take this variable for seconds.
     timeout = variables.seconds(variables.of_exporter(signal, "TIMEOUT"), DEFAULT_TIMEOUT_SECONDS)
-    for found in entry_points(group=f"opentelemetry_{signal}_exporter", name=exporter):
-        return found.load()(timeout=timeout)
+    options = {} if exporter == _DEFAULT_EXPORTER else {"compression": _grpc_compression(signal)}
+    if found := entry_points(group=f"opentelemetry_{signal}_exporter", name=exporter):
+        return unless_rejected(signal, lambda: found[exporter].load()(timeout=timeout, **options))
     _log.warning("%s are not pushed: install opentelemetry-exporter-%s", signal, exporter.replace("_", "-"))
     return None
+
+
+def _grpc_compression(signal: str) -> Any:
+    """The exporter for gRPC would raise for any value but gzip, even for the specification's "none"."""
+    from grpc import Compression  # Only this exporter needs grpcio.
+
+    name = variables.of_exporter(signal, "COMPRESSION")
+    if os.environ.get(name) == "deflate":
+        _log.warning("ignoring %s=deflate, which must be gzip or none with the protocol grpc", name)
+    return Compression.Gzip if os.environ.get(name) == "gzip" else Compression.NoCompression
+
+
+def unless_rejected[T](signal: str, create: Callable[[], T]) -> T | None:
+    """Creates a part of the SDK, or warns. Platforms set variables for all pods, so none may stop a node."""
+    try:
+        return create()
+    except Exception as error:
+        _log.warning("%s are not pushed, because OpenTelemetry rejects an OTEL_ variable: %r", signal, error)
+        return None
 
 
 class MetricsPusher:

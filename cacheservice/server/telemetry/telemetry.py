@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from importlib.metadata import version
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from opentelemetry.sdk.metrics.export import Metric
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
@@ -30,17 +30,19 @@ from cacheservice.server.requests.admission import Admission
 from cacheservice.server.telemetry.cluster_report import ClusterReport
 from cacheservice.server.telemetry.garbage import GarbageCollections
 from cacheservice.server.telemetry.node_metrics import Durations, NodeMetrics
-from cacheservice.server.telemetry.otlp import MetricsPusher, exporter_of_environment
+from cacheservice.server.telemetry.otlp import MetricsPusher, exporter_of_environment, unless_rejected
 from cacheservice.server.telemetry.redis_stats import RedisStats
 from cacheservice.server.telemetry.series import Series
 from cacheservice.server.telemetry.slow_calls import SlowCalls
 from cacheservice.server.telemetry.timing import BeginBatch, TimedBatches, timed, with_slow_log
-from cacheservice.server.telemetry.tracing import Tracing
 from cacheservice.telemetry.otel import SCOPE
 from cacheservice.util.certificates import Certificates
 from cacheservice.util.scheduler import Scheduler
 from cacheservice.v1.admin_pb2 import Problem
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
+
+if TYPE_CHECKING:
+    from cacheservice.server.telemetry.tracing import Tracing
 
 VERSION = version("cacheservice")
 """Read once, because parsing the package's metadata takes milliseconds."""
@@ -63,8 +65,7 @@ class NodeTelemetry:
         self._health = health
         self.resource = _resource_of(settings)
         self._exporter = exporter_of_environment("metrics")
-        spans = exporter_of_environment("traces")
-        self._tracing = None if spans is None else Tracing(spans, self.resource)
+        self._tracing = _tracing_of_environment(self.resource)
         self._is_enabled = (settings.http_listen, self._exporter, self._tracing) != (None, None, None)
         self._durations = Durations()
         self.slow_calls = SlowCalls()
@@ -187,6 +188,16 @@ class NodeTelemetry:
         if response.loads.failures:
             response.loads.reason = ""  # A loader's error may quote data, and the page needs no token.
         return describe_key(response)
+
+
+def _tracing_of_environment(resource: Resource) -> Tracing | None:
+    exporter = exporter_of_environment("traces")
+    if exporter is None:
+        return None
+    # The SDK reads its limits when it is imported, so the invalid ones must have been removed by now.
+    from cacheservice.server.telemetry.tracing import Tracing
+
+    return unless_rejected("traces", lambda: Tracing(exporter, resource))
 
 
 def _resource_of(settings: Settings) -> Resource:

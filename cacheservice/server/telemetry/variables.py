@@ -49,12 +49,24 @@ def _expected(name: str, value: str) -> str:
     """Returns what the variable must be, or "" if it is that."""
     if name in _CHOICES:
         return "" if value.lower() in _CHOICES[name] else f"one of {', '.join(_CHOICES[name])}"
+    if (
+        name == "OTEL_TRACES_SAMPLER_ARG"
+        and "traceidratio" in os.environ.get("OTEL_TRACES_SAMPLER", "").lower()
+    ):
+        return "" if _is_ratio(value) else "a number from 0 to 1"
     is_number = value.isascii() and value.isdecimal() and len(value) <= 10 and int(value) <= _MAX_NUMBER
     if name.endswith("_LIMIT"):
         return "" if is_number else "a whole number"
     if name in (*_MILLISECONDS, *_SIZES) and not (is_number and (int(value) or name.endswith("TIMEOUT"))):
         return "a number of milliseconds, such as 30000" if name in _MILLISECONDS else "a number above 0"
     return ""
+
+
+def _is_ratio(value: str) -> bool:
+    try:
+        return 0 <= float(value) <= 1
+    except ValueError:
+        return False
 
 
 def seconds(name: str, default: float) -> float:

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import socket
 from contextlib import AsyncExitStack
 from functools import partial
-from importlib.metadata import EntryPoints
+from importlib.metadata import EntryPoint, EntryPoints
 from pathlib import Path
 
+import grpc
 import pytest
+from opentelemetry import environment_variables as of_api
 from opentelemetry.proto.metrics.v1.metrics_pb2 import AGGREGATION_TEMPORALITY_DELTA
+from opentelemetry.sdk import environment_variables as of_sdk
 
 from cacheservice import Client
 from cacheservice.server.telemetry import otlp, variables
@@ -114,6 +118,41 @@ async def test_invalid_variables_get_a_warning_and_their_default(
     assert len(collector.metrics) == 1
     for name, value in invalid.items():
         assert caplog.text.count(f"ignoring {name}={value}, which must be") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spared", [(), ("PROVIDER", "CERTIFICATE", "KEY")])
+def test_a_node_starts_with_nonsense_in_every_variable(
+    spared: tuple[str, ...], collector: Collector, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in (*vars(of_api), *vars(of_sdk)):
+        if name.startswith(("OTEL_", "_OTEL_")) and not name.endswith(("ENDPOINT", "_EXPORTER", *spared)):
+            monkeypatch.setenv(getattr(of_api, name, None) or getattr(of_sdk, name), "nonsense")
+    node = NodeProcess(tmp_path, "n1")
+    node.wait_ready()
+    assert node.stop() == 0
+    assert ("are not pushed" in node.log.read_text()) is not bool(spared)
+    assert spared or not collector.metrics
+
+
+@pytest.mark.parametrize("ratio", ["2", "-1", "nan", "half"])
+def test_an_invalid_ratio_of_traces_gets_its_default(ratio: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER", "parentbased_traceidratio")
+    monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", ratio)
+    variables.normalize()
+    assert "OTEL_TRACES_SAMPLER_ARG" not in os.environ
+
+
+@pytest.mark.parametrize("value", ["gzip", "none", "deflate"])
+def test_the_exporter_for_grpc_is_told_its_compression(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without it, that optional package would read the variable, and raise."""
+    recorder = EntryPoint("otlp_proto_grpc", "builtins:dict", "opentelemetry_metrics_exporter")
+    monkeypatch.setattr(otlp, "entry_points", EntryPoints([recorder]).select)
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_COMPRESSION", value)
+    expected = grpc.Compression.Gzip if value == "gzip" else grpc.Compression.NoCompression
+    assert exporter_of_environment("metrics")["compression"] is expected
 
 
 @pytest.mark.slow
