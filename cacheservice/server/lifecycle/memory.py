@@ -52,7 +52,8 @@ class ProcessMemory:
         following = ("memory limit", lowered.follow)
         if lends and settings.memory_limit is not None and can_lend:
             return [following, *self._lend(snapshots, workers, lowered)]
-        self._limiter = MemoryLimiter(account, settings.region_bytes, self._connections)
+        started = resident_bytes() - sum(part.bytes for part in account.parts)
+        self._limiter = MemoryLimiter(account, settings.region_bytes, self._connections, started)
         enforcing = partial(enforce_memory_limit, self._limiter, self._buffers, self._node.scheduler)
         return [following, ("memory", enforcing)]
 

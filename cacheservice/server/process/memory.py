@@ -5,8 +5,8 @@ flight, connections, and the program (SLACK_BYTES). `MemoryLimiter` keeps them a
 With one, evictable entries get what the others leave unused; see pod_limiter.py.
 
 If `max_memory` is set by hand, or no namespace evicts, the node lends nothing and has no ceiling. What it
-does depends on the size of its process, without the buffers, the connections and 64 MiB, as a multiple of
-max_memory.
+does depends on the size of its process, without the buffers, the connections and the program, as a multiple
+of max_memory.
 
 - Above 1.05: it returns free pages to the system after each 4 % written or grown, and copies all segments.
 - Above 1.07: it deducts three times the excess from the evictable entries, at most 12 % of `max_memory`.
@@ -43,6 +43,8 @@ _log = logging.getLogger(__name__)
 
 SLACK_BYTES = 64 << 20
 """Memory of a process for everything but max_memory, connections and messages in flight."""
+WORKING_BYTES = 8 << 20
+"""What the program adds to its size at the start once it serves: caches, stacks and later imports."""
 COMPACT_ABOVE = 1.05
 WITHHOLD_ABOVE = 1.07
 MAX_GROWTH = 1.11
@@ -226,11 +228,16 @@ class MemoryLimiter:
     """
 
     def __init__(
-        self, account: MemoryAccount, region_bytes: int = 0, connections: ConnectionMemory | None = None
+        self,
+        account: MemoryAccount,
+        region_bytes: int = 0,
+        connections: ConnectionMemory | None = None,
+        started_bytes: int = 0,
     ) -> None:
+        """`started_bytes` is the size of the process without entries, which no eviction can lower."""
         self._account = account
         self._connections = connections or ConnectionMemory(0, 0)
-        self._slack = SLACK_BYTES + region_bytes
+        self._slack = max(SLACK_BYTES, started_bytes + WORKING_BYTES) + region_bytes
         self._level = self._withheld = self._checked = 0.0
         self._trimmed = self._compacted = -1.0
         self._peak = self._unused = 0.0

@@ -22,6 +22,7 @@ from cacheservice.server.process.memory import (
     SLACK_BYTES,
     TRIAL,
     WITHHOLD_ABOVE,
+    WORKING_BYTES,
     ConnectionMemory,
     MemoryLimiter,
     NodeBuffers,
@@ -179,6 +180,14 @@ def test_no_entry_goes_for_connections_within_their_budget(
     filled.keeper = MemoryLimiter(filled.account, connections=connections)
     assert (filled.check(0.74) < 1) is evicts
     assert (filled.check(0.74) < 1) is evicts, "nor for the holes that they leave"
+
+
+def test_no_entry_goes_for_a_program_that_was_large_from_its_start(filled: Filled) -> None:
+    filled.keeper = MemoryLimiter(filled.account, started_bytes=SLACK_BYTES + 2 * MiB)
+    assert filled.check(2 * MiB / MAX_BYTES) == 1.0
+    assert filled.check((2 * MiB + WORKING_BYTES) / MAX_BYTES + 0.02) < 1.0, (
+        "but for what it grows beyond that"
+    )
 
 
 def test_no_entry_goes_for_more_than_all_of_them_take(filled: Filled) -> None:
