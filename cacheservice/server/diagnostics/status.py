@@ -27,6 +27,7 @@ from cacheservice.persistence.snapshot import SnapshotStats
 from cacheservice.server.config import Settings
 from cacheservice.server.diagnostics.facts import EVICTED_HOURS, KINDS, NEARLY_FULL, Facts
 from cacheservice.server.diagnostics.outages import assess
+from cacheservice.server.diagnostics.roster import Roster
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.status import headline
 from cacheservice.v1 import admin_pb2 as pb
@@ -129,19 +130,28 @@ class NodeStatus:
         self._not_ready = not_ready
         self._process_warnings = process_warnings
         self._debouncer = Debouncer()
+        self._roster = Roster()
         self._facts: Facts | None = None
         self._assessed = Availability({})
 
     def current(self) -> Availability:
         facts = facts_of(self._node, self._starting(), self._name_of)
-        facts = replace(facts, missing_pods=self._missing_pods(), not_ready=self._not_ready())
+        view, members = facts.view, facts.configuration.members
+        self._roster.update(members, view.left | (view.dead - facts.recently_dead))
+        facts = replace(
+            facts,
+            recently_dead=facts.recently_dead & self._roster.node_ids,
+            missing_pods=self._missing_pods(),
+            not_ready=self._not_ready(),
+        )
         if facts != self._facts:  # While nodes are away, an assessment looks at their arcs.
             self._facts, self._assessed = facts, assess(facts)
         return self._debouncer.lasting(self._assessed, self._clock.now_ms())
 
     def response(self) -> pb.StatusResponse:
         found, node = self.current(), self._node
-        missed = {*node.agreement.unreachable, *node.invalidations.recently_dead()}
+        restarting = {name for name, each in node.ownership.configuration.away.items() if each.is_restarting}
+        missed = self._roster.node_ids.union(node.agreement.unreachable) - restarting
         members = [each for each in self._gossip.members if each.is_reachable or each.node_id in missed]
         seeds = set(self._gossip.other_seeds()).difference(each.address for each in members)
         return pb.StatusResponse(
