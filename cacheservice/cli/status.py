@@ -22,8 +22,9 @@ from cacheservice.cli.output import (
 from cacheservice.client import Client
 from cacheservice.errors import format_names
 from cacheservice.rpc.channel import CallFailed
-from cacheservice.status import ClusterStatus, Finding, merge_statuses, named_nodes
-from cacheservice.v1.admin_pb2 import StatusRequest, StatusResponse
+from cacheservice.status import ClusterStatus, Finding, merge_statuses
+from cacheservice.status.summary import as_json
+from cacheservice.v1.admin_pb2 import StatsRequest, StatsResponse, StatusRequest, StatusResponse
 from cacheservice.wire.status import from_call
 
 _ROUNDS = 2
@@ -41,11 +42,11 @@ def status(target: Target = DEFAULT_TARGET, json: Json = False) -> None:
     Asks all nodes that the targets know of. The exit code is 0 if all keys are served, also with warnings,
     and otherwise 1.
     """
-    found, silent = run(_ask_cluster(split_targets(target)))
-    cluster_id, merged = next(iter(found.values())).cluster_id, merge_statuses(found.values())
+    cluster_id, merged = run(_ask_cluster(split_targets(target)))
     if json:
-        print_json({"cluster_id": cluster_id, "nodes": sorted(found), "silent": silent, **merged.as_json()})
+        print_json({"cluster_id": cluster_id, **as_json(merged)})
     else:
+        found, silent = merged.nodes, merged.silent
         nodes = f"{len(found)} of {len(found) + len(silent)} nodes responded: {format_names(found)}"
         print(printable(f"cluster {cluster_id}: {nodes}{f'; not {format_names(silent)}' if silent else ''}"))
         print(*map(printable, _screen(merged)), sep="\n")
@@ -112,8 +113,8 @@ def _screen(merged: ClusterStatus) -> Iterator[str]:
         yield from ("", *lines("warning: ", merged.warnings))
 
 
-async def _ask_cluster(targets: Sequence[str]) -> tuple[dict[str, StatusResponse], list[str]]:
-    """Returns the statuses by node id, and the members that gave none. Raises if no target responds."""
+async def _ask_cluster(targets: Sequence[str]) -> tuple[str, ClusterStatus]:
+    """Returns the id and the status of the cluster. Raises if no target responds."""
     async with open_client(targets) as client:
         replies = dict(
             zip(targets, await asyncio.gather(*(_ask(client, each) for each in targets)), strict=True)
@@ -133,17 +134,21 @@ async def _ask_cluster(targets: Sequence[str]) -> tuple[dict[str, StatusResponse
             for reply in await asyncio.gather(*calls):
                 if isinstance(reply, StatusResponse) and reply.cluster_id == first.cluster_id:
                     found[reply.node_id] = reply
-        silent = {node_id for node_id, _ in asked}.union(*map(_missed, found.values())) - {"", *found}
+        stats = await asyncio.gather(*(_stats_of(client, relay, node_id) for node_id in found))
         # The first reply is as old as the timeouts, and may be from before its node noticed the silence.
-        if silent and isinstance(reply := await _ask(client, relay), StatusResponse):
-            found[reply.node_id] = reply
-    return found, sorted(silent)
+        if merge_statuses(found.values()).silent:
+            reply = await _ask(client, relay)
+            if isinstance(reply, StatusResponse):
+                found[reply.node_id] = reply
+    return first.cluster_id, merge_statuses(found.values(), list(filter(None, stats)))
 
 
-def _missed(status: StatusResponse) -> list[str]:
-    """Returns the ids of the nodes that one misses. It may have no address for them, as for a Pending pod."""
-    problems = [*status.warnings, *(keys.problem for keys in status.keys)]
-    return [name for problem in problems for name in named_nodes(problem)]
+async def _stats_of(client: Client, relay: str, node_id: str) -> StatsResponse | None:
+    """Asks through the relay, which so gives the statistics that its page has."""
+    try:
+        return await Admin(client.nodes.at(relay), node_id).Stats(StatsRequest(), timeout=TIMEOUT_SECONDS)
+    except CallFailed:
+        return None
 
 
 def _others(status: StatusResponse) -> list[tuple[str, str]]:

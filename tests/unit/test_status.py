@@ -6,6 +6,8 @@ from typing import Any
 
 from cacheservice.node.cluster.availability import Cause
 from cacheservice.status import PARTITION, merge_statuses
+from cacheservice.status.merging import FAILING_REGION, STALE
+from cacheservice.status.summary import summarize
 from cacheservice.v1 import admin_pb2 as pb
 from tests.documents import runbook_entries
 
@@ -21,7 +23,16 @@ STARTING = pb.Problem(cause=Cause.STARTING, reason="n2 is starting", action="not
 
 
 def test_each_cause_has_an_entry_in_the_runbook() -> None:
-    assert {*Cause, PARTITION} <= runbook_entries().keys()
+    assert {*Cause, PARTITION, STALE, FAILING_REGION} <= runbook_entries().keys()
+
+
+def test_a_warning_leads_the_summary_unless_the_cluster_is_merely_small() -> None:
+    def summary(cause: Cause) -> list[tuple[str, str]]:
+        statuses = [node(name, warnings=[pb.Problem(cause=cause, reason="why")]) for name in ("n1", "n2")]
+        return [(each.tone, each.text) for each in summarize(merge_statuses(statuses))[:-1]]
+
+    assert summary(Cause.FEW_NODES) == [("good", "All 2 nodes are up")]
+    assert summary(Cause.AWAITED) == [("warning", "Warning: why"), ("good", "2 nodes are up")]
 
 
 def test_a_survivor_speaks_for_the_cluster() -> None:

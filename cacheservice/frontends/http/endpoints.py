@@ -16,14 +16,18 @@ from cacheservice.server.telemetry.series import JOB, POINTS_PER_STEP
 from cacheservice.server.telemetry.telemetry import NodeTelemetry
 
 _PAGE: Final = files("cacheservice.frontends.http").joinpath("page.html").read_bytes()
+_RUNBOOK: Final = files("cacheservice.frontends.http").joinpath("runbook.html").read_bytes()
 _STATUSES: Final = {InvalidArgument: HTTPStatus.BAD_REQUEST, PermissionDenied: HTTPStatus.FORBIDDEN}
 
 
 def http_server(telemetry: NodeTelemetry, health: Health) -> HttpServer:
-    """Returns an unbound server for the status page, /cluster, /why, /metrics, /healthz and /readyz."""
+    """Returns an unbound server for the status page, what that asks for and links to, metrics and probes."""
 
     async def page(_: str) -> Response:
         return Response(_PAGE, "text/html; charset=utf-8")
+
+    async def runbook(_: str) -> Response:
+        return Response(_RUNBOOK, "text/html; charset=utf-8")
 
     async def cluster(_: str) -> Response:
         return Response(await telemetry.cluster_report(), "application/json")
@@ -60,6 +64,7 @@ def http_server(telemetry: NodeTelemetry, health: Health) -> HttpServer:
             "/": page,
             "/cluster": cluster,
             "/why": why,
+            "/runbook": runbook,
             "/metrics": metrics,
             "/healthz": liveness,
             "/readyz": readiness,

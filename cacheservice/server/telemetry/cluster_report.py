@@ -29,6 +29,7 @@ from cacheservice.server.peers.channels import PeerChannels
 from cacheservice.server.peers.gossip import Gossip
 from cacheservice.server.telemetry.hidden_names import is_hidden
 from cacheservice.status import merge_statuses
+from cacheservice.status.summary import as_json
 from cacheservice.util.futures import shield_quietly
 from cacheservice.v1 import admin_pb2
 from cacheservice.wire.status import from_call
@@ -90,10 +91,13 @@ class ClusterReport:
         shares = self._shares_of(self._node.peers.view.ring)
         members = sorted(self._gossip.members, key=lambda member: member.node_id)
         stats: list[admin_pb2.StatsResponse] = []
-        status, reports = await asyncio.gather(
-            self._status(members),
+        others = [each for each in members if each.is_reachable and each.node_id != self._node.node_id]
+        statuses, reports = await asyncio.gather(
+            asyncio.gather(*map(self._status_of, others)),
             asyncio.gather(*(self._member_report(each, shares, stats) for each in members)),
         )
+        await self._pause()
+        status = as_json(merge_statuses([self._own_status(), *filter(None, statuses)], stats))
         namespaces = await self._namespaces(stats)
         await self._pause()
         report = {
@@ -151,13 +155,6 @@ class ClusterReport:
                 lists.setdefault(name, []).append(_as_dict(each))
         await self._pause()
         return _as_dict(rest) | lists
-
-    async def _status(self, members: list[Member]) -> dict[str, Any]:
-        """Returns what `cacheservice status --json` does, for the members that this node reaches."""
-        others = [each for each in members if each.is_reachable and each.node_id != self._node.node_id]
-        found = await asyncio.gather(*map(self._status_of, others))
-        await self._pause()
-        return merge_statuses([self._own_status(), *filter(None, found)]).as_json()
 
     async def _status_of(self, member: Member) -> admin_pb2.StatusResponse | None:
         await self._pause()

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.key_filters import prefix_of
 from cacheservice.keys import namespace_of
-from cacheservice.node.shard.stats.traffic import MAX_NAME_LENGTH, OTHERS
+from cacheservice.node.shard.stats.traffic import OTHERS
 from cacheservice.peer.v1 import peer_pb2
 from cacheservice.rpc.server import OnSlow
 from cacheservice.rpc.traces import trace_id_of
@@ -28,6 +28,8 @@ from cacheservice.wire import flat
 from cacheservice.wire.flat import PEER_GET, FlatPeerRequest, FlatRequest
 from cacheservice.wire.status import EXCHANGE, PEER_EXCHANGE
 
+MAX_NAME_LENGTH: Final = 64
+"""Longer names of namespaces and callers are not recorded."""
 MINUTES: Final = 5
 """Number of minutes for which calls are kept."""
 MAX_KEPT: Final = 5

@@ -18,13 +18,14 @@ from cacheservice.resp.scripting import DISABLED
 from cacheservice.server.app import NodeServer
 from cacheservice.testing import free_port
 from cacheservice.v1 import cache_pb2 as pb
+from tests.e2e.monitoring.widths import assert_fits
 from tests.unit.server.serving import address_of, settled, started
 from tests.unit.server.telemetry.stale import VERIFIED, find_stale
 
 KINDS = ("cart", "offer", "price", "product", "review", "search", "session", "stock", "user", "wishlist")
 NAMES = [f"{kind}-{market}" for kind in KINDS for market in ("de", "es", "fr", "it", "uk", "us")]
 LARGEST, WORST = NAMES[-1], NAMES[-2]
-LONG = "report-" * 10
+LONG = "report-" * 40
 
 
 @pytest.fixture(autouse=True)
@@ -111,11 +112,30 @@ async def test_a_refresh_keeps_the_selection_and_the_focus_and_a_reload_the_figu
     assert await browser_page.evaluate("String(getSelection())") == "a"
     await expect(browser_page.locator("#namespaces tr").last).to_contain_text("under *")
     await expect(
-        browser_page.get_by_text("* sums up the reads of namespaces that have over 64")
+        browser_page.get_by_text("* sums up the reads of namespaces that have over 253")
     ).to_be_visible()
     await browser_page.reload()
     await expect(browser_page.locator("#period")).to_contain_text("Figures for the last")
     await expect(browser_page.locator("#ratio")).to_have_text("50.0 %")
+
+
+async def test_an_idle_cluster_shows_its_totals_and_a_silent_node_their_age(
+    stack: AsyncExitStack, browser_page: Page
+) -> None:
+    node = await started(stack, http_listen="127.0.0.1:0")
+    async with Client(address_of(node), timeout=60) as cache:
+        await cache.nodes.at(address_of(node)).cache.Set(pb.SetRequest(key="a:1", load_seconds=2))
+        await cache.get_many(["a:1", "a:2"])
+    await visit(browser_page, node)
+    await refresh(browser_page)
+    await expect(browser_page.locator("#period")).to_contain_text("are since the nodes started")
+    await expect(browser_page.locator("#saved, #ratio, #reads")).to_have_text(["2.0 s", "50.0 %", "0"])
+    await expect(browser_page.locator("#namespaces tbody tr")).to_contain_text("50.0 %")
+    await assert_fits(browser_page, "idle")
+    await node.stop()
+    for age in (51, 102):
+        await browser_page.clock.fast_forward(51_000)
+        await expect(browser_page.locator("#period")).to_have_text(f"Figures from {age} s ago")
 
 
 async def test_a_steady_rate_stays_steady_in_a_roll(stack: AsyncExitStack, browser_page: Page) -> None:

@@ -20,7 +20,7 @@ CALLER: Final = ContextVar("cacheservice_caller", default="")
 """Name of the application whose request is executed."""
 MAX_NAMESPACES: Final = 100
 """Maximum number of namespaces without settings, and of callers, that are counted separately."""
-MAX_NAME_LENGTH: Final = 64
+MAX_NAME_LENGTH: Final = 253
 """Namespaces and callers with longer names than this are counted under OTHERS."""
 OTHERS: Final = "*"
 """Name under which all namespaces or callers without counters of their own are counted."""

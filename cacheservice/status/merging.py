@@ -6,7 +6,7 @@ The reasons and actions are the nodes' own; see server/diagnostics/outages.py.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
@@ -20,6 +20,14 @@ PARTITION: Final = "the-network-is-partitioned"
 NO_REMEDY: Final = "keep this program on Redis"
 """The action for a refusal that no setting mends. Such warnings come last."""
 
+STALE: Final = "hits-are-stale"
+FAILING_REGION: Final = "a-region-fails-or-lags"
+"""These two causes are found in the nodes' statistics."""
+STALE_SECONDS: Final = 900
+"""Time for which a stale entry is reported, as long as its alert fires."""
+
+_FEW_NAMES: Final = 3
+_SHORT_NAME: Final = 40
 _SECONDS: Final = re.compile(r"(?<=in )\d+ s\b")
 _WORDS: Final = {pb.SERVED_ALL: "served", pb.SERVED_PARTLY: "served in part", pb.SERVED_NONE: "not served"}
 
@@ -63,6 +71,10 @@ class ClusterStatus:
     under_replicated_entries: int = 0
     """About how many entries lack a copy. In a full cache, the coldest do."""
     handoff: pb.HandoffStatus | None = None
+    nodes: tuple[str, ...] = ()
+    """The nodes that have given their status."""
+    silent: tuple[str, ...] = ()
+    """The others that these count on. A node that was replaced is not among them."""
 
     @property
     def is_served(self) -> bool:
@@ -80,6 +92,8 @@ class ClusterStatus:
         }
         warnings = [each.as_json() for each in self.warnings]
         return {
+            "nodes": list(self.nodes),
+            "silent": list(self.silent),
             "keys": keys,
             "warnings": warnings,
             "under_replicated_entries": self.under_replicated_entries,
@@ -98,8 +112,20 @@ def headline(kinds: Sequence[str], served: pb.Served.ValueType) -> str:
     return f"{', '.join(others)}{' and ' if others else ''}{last} keys are {_WORDS[served]}"
 
 
-def merge_statuses(statuses: Collection[pb.StatusResponse]) -> ClusterStatus:
-    """A kind of key is served if all nodes serve it, apart from starting ones, which get no clients."""
+def few_names(names: Iterable[str]) -> str:
+    """Lists names in a line or two. A long one loses its middle, since names tend to differ at their ends."""
+    half = _SHORT_NAME // 2
+    short = (each if len(each) <= _SHORT_NAME else f"{each[:half]}...{each[3 - half :]}" for each in names)
+    return format_names(short, _FEW_NAMES)
+
+
+def merge_statuses(
+    statuses: Collection[pb.StatusResponse], stats: Collection[pb.StatsResponse] = ()
+) -> ClusterStatus:
+    """A kind of key is served if all nodes serve it, apart from starting ones, which get no clients.
+
+    The nodes' `stats` add warnings about stale entries and failing regions.
+    """
     ordered = sorted(map(deepcopy, statuses), key=lambda status: status.node_id)
     running = [status for status in ordered if not status.is_starting]
     by_kind: dict[str, dict[str, pb.KeyStatus]] = {}
@@ -122,12 +148,44 @@ def merge_statuses(statuses: Collection[pb.StatusResponse]) -> ClusterStatus:
         warnings += [(status.node_id, status.keys[0].problem) for status in ordered if status.is_starting]
     warnings.sort(key=lambda each: each[1].action == NO_REMEDY)
     handoffs = [status.handoff for status in ordered if status.HasField("handoff")]
+    nodes = tuple(status.node_id for status in ordered)
     return ClusterStatus(
         tuple(sorted(verdicts, key=lambda each: each.served)),
-        _merged(warnings, names),
+        (*_merged(warnings, names), *_failing_regions(stats), *_stale_entries(stats)),
         sum(status.under_replicated_entries for status in running),
         max(handoffs, key=lambda each: (each.id, each.done), default=None),  # The most recent news.
+        nodes,
+        tuple(sorted({name for status in ordered for name in _expected_by(status)}.difference(nodes))),
     )
+
+
+def _expected_by(status: pb.StatusResponse) -> list[str]:
+    """Returns the ids of the nodes that one counts on. It may lack an address, as for a Pending pod."""
+    problems = [*status.warnings, *(keys.problem for keys in status.keys)]
+    return [*status.addresses, *(name for problem in problems for name in named_nodes(problem))]
+
+
+def _failing_regions(stats: Iterable[pb.StatsResponse]) -> Iterator[Finding]:
+    failing = [(node.node_id, peer) for node in stats for peer in node.regions if peer.error]
+    if failing:
+        regions = {peer.region for _, peer in failing}
+        reason = f"replication to region{'s' * (len(regions) > 1)} {few_names(regions)} is failing"
+        action = f"check the other region, and the network to it; the error is: {failing[0][1].error}"
+        yield Finding(FAILING_REGION, reason, action, tuple(sorted({node_id for node_id, _ in failing})))
+
+
+def _stale_entries(stats: Iterable[pb.StatsResponse]) -> Iterator[Finding]:
+    stale = [
+        (node.node_id, usage.namespace or "(none)")
+        for node in stats
+        for usage in node.namespaces
+        if usage.verified.stale and usage.verified.stale_seconds_ago < STALE_SECONDS
+    ]
+    if stale:
+        names = {name for _, name in stale}
+        reason = f"stale entries in the namespace{'s' * (len(names) > 1)} {few_names(names)}"
+        action = "search the logs for `is stale`, and look for a missing invalidation of these keys"
+        yield Finding(STALE, reason, action, tuple(sorted({node_id for node_id, _ in stale})))
 
 
 def _align_countdowns(statuses: Iterable[pb.StatusResponse]) -> None:
