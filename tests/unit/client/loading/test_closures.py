@@ -17,7 +17,8 @@ import pytest
 from cacheservice import NearCache, SyncClient
 from cacheservice.client import Client
 from cacheservice.client.loading.closures import Closure
-from cacheservice.client.values.values import COMPRESSED, STORED
+from cacheservice.client.values.values import COMPRESSED
+from cacheservice.driver.v1.driver_pb2 import GetRequest
 from cacheservice.errors import LoadFailed, OriginBusy, RecursiveLoad
 from tests.unit.client.conftest import Connect, Start
 
@@ -215,7 +216,8 @@ async def test_other_readers_get_the_value_or_a_miss(address: str, connect: Conn
     await page_of("ada")()
     assert await cache.get_or_load("page:1", load) == b"own"
     assert await cache.get("page:1") == await page_of("ada")() == b"ada" * 100
-    stored = await cache._view(STORED).get("page:1", b"")
+    node = cache.nodes.at(cache.nodes.targets[0])
+    stored = (await node.driver.Get(GetRequest(key="page:1"))).value
     with pytest.raises(zlib.error):  # What a client does that knows no fingerprints.
         zlib.decompress(stored.removeprefix(COMPRESSED))
     assert stored.startswith(COMPRESSED)
