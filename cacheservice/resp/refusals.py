@@ -38,6 +38,7 @@ _AS_IN_REDIS: Final = re.compile(
     r"|Command '(multi|watch)' not allowed|Can't execute|max number of clients|.* cannot contain spaces"
     r"|PREFIX option|Prefix '|You can't (specify|switch)|CLIENT CACHING|SCRIPT FLUSH only"
     r"|Error compiling script|Unexpected (engine|flag)|Please specify|This Redis command is not allowed"
+    r"|Key should be of string type|must be exactly 16 hex"
     r"|Write commands are not allowed|The command has no key arguments"
     r")"
 )
@@ -80,7 +81,7 @@ _REASONS: Final = [
 """Each reason, the errors that have it, and the remedy. The first match applies, or else "limit"."""
 
 _MISSING_COMMANDS: Final = frozenset(
-    """acl bgrewriteaof bgsave debug digest fcall fcall_ro function geoadd geodist geohash geopos
+    """acl bgrewriteaof bgsave debug fcall fcall_ro function geoadd geodist geohash geopos
     georadius georadiusbymember geosearch geosearchstore lastsave lcs migrate monitor move object pfadd
     pfcount pfmerge psync replconf replicaof save shutdown slaveof sort sort_ro swapdb sync wait waitaof xack
     xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim

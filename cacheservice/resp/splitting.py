@@ -7,7 +7,7 @@ from typing import Final
 from cacheservice.node.shard.colocation import Colocation
 from cacheservice.resp.database import key_of, sought_key
 from cacheservice.resp.protocol import OK, Encoded, Reply, TooLarge
-from cacheservice.resp.strings import pair_count
+from cacheservice.resp.strings import COMPARISONS, pair_count
 from cacheservice.resp.table import lookup, names_in
 from cacheservice.resp.transaction import DELETIONS, check_command_count
 
@@ -18,6 +18,7 @@ PART_BYTES: Final = 600
 _ARGUMENTS_PER_KEY: Final = {b"mget": 1, b"mset": 2, b"del": 1, b"unlink": 1, b"exists": 1, b"touch": 1}
 _MAX_OPTIONS: Final = 8
 """Maximum number of arguments after the pairs of MSETEX, which each part repeats."""
+_NOT_BLIND: Final = frozenset([b"nx", b"xx", b"get", *COMPARISONS])
 _BLIND_WRITES: Final = frozenset(
     [
         *(b"set", b"setex", b"psetex", b"mset", b"del", b"unlink"),
@@ -39,7 +40,7 @@ def _may_write(args: list[bytes]) -> bool:
 def is_blind(args: list[bytes]) -> bool:
     name = args[0].lower()
     if name == b"set":
-        return not any(arg.lower() in (b"nx", b"xx", b"get", b"ifeq") for arg in args[3:])
+        return not any(arg.lower() in _NOT_BLIND for arg in args[3:])
     if name == b"msetex":
         options = args[2 + 2 * pair_count(args) :]
         return len(options) <= _MAX_OPTIONS and not any(arg.lower() in (b"nx", b"xx") for arg in options)

@@ -6,6 +6,8 @@ import re
 from decimal import Context, Decimal
 from typing import Final
 
+from xxhash import xxh3_64_hexdigest
+
 from cacheservice.node.counters import format_integer, is_int64
 from cacheservice.resp.database import Database
 from cacheservice.resp.keys import NOT_ATOMIC, ONE_TAG, persist, time_to_live
@@ -22,11 +24,15 @@ from cacheservice.resp.table import (
 )
 
 DECIMAL: Final = "Adds in decimal: 1000.1 does not become 1000.09999999999999998. No hexadecimal numbers."
+_NEW: Final = "Unknown while a node of the previous release is a member."
 TIMES: Final = [b"ex", b"px", b"exat", b"pxat"]
 GETEX_OPTIONS: Final = dict.fromkeys([*TIMES, b"persist"], "expiry")
+COMPARISONS: Final = (b"ifeq", b"ifne", b"ifdeq", b"ifdne")
+"""The conditions on a value, or on its digest."""
+_DIGEST_LENGTH: Final = 16
 _SET_OPTIONS: Final = {
     **dict.fromkeys([*TIMES, b"keepttl"], "expiry"),
-    **dict.fromkeys([b"nx", b"xx", b"ifeq"], "condition"),
+    **dict.fromkeys([b"nx", b"xx", *COMPARISONS], "condition"),
     b"get": "get",
 }
 """The group of each option. Options of one group exclude each other."""
@@ -40,7 +46,7 @@ _INCREX_OPTIONS: Final = {
     **dict.fromkeys([b"nx", b"xx"], "condition"),
     **{option: option.decode() for option in (b"lbound", b"ubound", b"saturate", b"enx")},
 }
-_WITH_ARGUMENT: Final = frozenset([*TIMES, b"ifeq", b"byint", b"byfloat", b"lbound", b"ubound"])
+_WITH_ARGUMENT: Final = frozenset([*TIMES, *COMPARISONS, b"byint", b"byfloat", b"lbound", b"ubound"])
 _BAD_KEY_COUNT: Final = "ERR invalid numkeys value or out of range"
 _UNSET: Final = (b"", b"")
 _FLOAT: Final = re.compile(rb"[-+]?((\d++\.?\d*+|\.\d++)(e[-+]?\d{1,4})?|inf|infinity)", re.IGNORECASE)
@@ -66,10 +72,10 @@ def mget(db: Database, args: list[bytes]) -> Reply:
 
 
 def _read_by_set(args: list[bytes]) -> list[bytes]:
-    return args[1:2] if any(arg.lower() in (b"get", b"ifeq") for arg in args[3:]) else []
+    return args[1:2] if any(arg.lower() == b"get" or arg.lower() in COMPARISONS for arg in args[3:]) else []
 
 
-@command("set", -3, reads=_read_by_set, writes=FIRST, differences="No `IFNE`, `IFDEQ` or `IFDNE`.")
+@command("set", -3, reads=_read_by_set, writes=FIRST)
 def set_(db: Database, args: list[bytes]) -> Reply:
     name, options = args[1], parse_options(args[3:], _SET_OPTIONS)
     condition, expected = options.get("condition", _UNSET)
@@ -77,13 +83,30 @@ def set_(db: Database, args: list[bytes]) -> Reply:
     ttl_ms = time_to_live(db, args[0], expiry, integer(time), 1) if expiry in TIMES else 0
     if condition == b"nx":
         db.keyspace.check_nx(db.key(name))
-    old = db.get(name) if "get" in options or condition == b"ifeq" else None
+    compares = condition in COMPARISONS
+    old = db.get(name) if "get" in options or compares else None
     if condition and (
-        condition == (b"nx" if db.kind(name) else b"xx") or (condition == b"ifeq" and old != expected)
+        not _holds(condition, old, expected) if compares else condition == (b"nx" if db.kind(name) else b"xx")
     ):
         return old if "get" in options else None
     _store(db, name, args[2], expiry, ttl_ms, bool(condition))
     return old if "get" in options else OK
+
+
+def _holds(comparison: bytes, value: bytes | None, operand: bytes) -> bool:
+    """Evaluates one of COMPARISONS. A missing value equals nothing."""
+    wants_equal = comparison.endswith(b"eq")
+    if value is None:
+        return not wants_equal
+    if comparison in (b"ifeq", b"ifne"):
+        return (value == operand) == wants_equal
+    if len(operand) != _DIGEST_LENGTH:
+        raise Error(f"ERR must be exactly {_DIGEST_LENGTH} hexadecimal characters")
+    return (_digest_of(value) == operand.lower()) == wants_equal
+
+
+def _digest_of(value: bytes) -> bytes:
+    return xxh3_64_hexdigest(value).encode()
 
 
 def _store(db: Database, name: bytes, value: bytes, expiry: bytes, ttl_ms: int, is_conditional: bool) -> None:
@@ -104,8 +127,6 @@ def parse_options(args: list[bytes], groups: dict[bytes, str]) -> dict[str, tupl
     for arg in rest:
         option = arg.lower()
         group = groups.get(option)
-        if option in (b"ifne", b"ifdeq", b"ifdne") and b"ifeq" in groups:
-            raise unsupported(option)
         value = next(rest, None) if option in _WITH_ARGUMENT else b""
         if group is None or value is None or (group in options and options[group][0] != option):
             raise Error(SYNTAX)
@@ -189,6 +210,33 @@ def getdel(db: Database, args: list[bytes]) -> Reply:
 @command("delifeq", 3, reads=FIRST, writes=FIRST)
 def delifeq(db: Database, args: list[bytes]) -> Reply:
     return 1 if db.get(args[1]) == args[2] and db.delete(args[1]) else 0
+
+
+def _read_by_delex(args: list[bytes]) -> list[bytes]:
+    return args[1:2] if len(args) > 2 else []
+
+
+@command("delex", -2, reads=_read_by_delex, writes=FIRST, differences=_NEW)
+def delex(db: Database, args: list[bytes]) -> Reply:
+    name = args[1]
+    if len(args) == 2:
+        return 1 if db.delete(name) else 0
+    if len(args) != 4:
+        raise wrong_arity("delex")
+    kind, comparison = db.kind(name), args[2].lower()
+    if not kind:
+        return 0
+    if kind != "value":
+        raise Error("ERR Key should be of string type if conditions are specified")
+    if comparison not in COMPARISONS:
+        raise Error("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
+    return 1 if _holds(comparison, db.get(name), args[3]) and db.delete(name) else 0
+
+
+@command("digest", 2, reads=FIRST, differences=_NEW)
+def digest(db: Database, args: list[bytes]) -> Reply:
+    value = db.get(args[1])
+    return None if value is None else _digest_of(value)
 
 
 @command("getex", -2, reads=FIRST, writes=FIRST)

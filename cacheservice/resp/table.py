@@ -88,13 +88,17 @@ def lookup(args: list[bytes]) -> Command:
     """Returns the command to run. Raises Error for an unknown name or a wrong number of arguments."""
     found = _BY_USUAL_SPELLING.get(args[0]) or COMMANDS.get(args[0].lower())
     if found is None:
-        rest = ""
-        for arg in args[1:_SHOWN_BYTES]:
-            if len(rest) < _SHOWN_BYTES:
-                rest += f"'{shown(arg[: _SHOWN_BYTES - len(rest)])}' "
-        raise Error(f"ERR unknown command '{shown(args[0])}', with args beginning with: {rest}")
+        raise unknown_command(args)
     check_arity(found, args)
     return found
+
+
+def unknown_command(args: list[bytes]) -> Error:
+    rest = ""
+    for arg in args[1:_SHOWN_BYTES]:
+        if len(rest) < _SHOWN_BYTES:
+            rest += f"'{shown(arg[: _SHOWN_BYTES - len(rest)])}' "
+    return Error(f"ERR unknown command '{shown(args[0])}', with args beginning with: {rest}")
 
 
 def check_arity(found: Command, args: list[bytes]) -> None:

@@ -48,10 +48,11 @@ from cacheservice.frontends.resp.oversized import (
 from cacheservice.frontends.resp.registry import LOCAL_NAMES, MAX_LOCAL_ARGUMENTS, Handler, find_local
 from cacheservice.frontends.resp.requests import SET, WRITE, Request, as_eval, request_of
 from cacheservice.frontends.resp.turns import TurnQueue
+from cacheservice.resp.older_nodes import NEW_COMMANDS
 from cacheservice.resp.protocol import Encoded, Error, Parser, ProtocolError, Reply, encode
 from cacheservice.resp.scripting import SCRIPT_COMMANDS
 from cacheservice.resp.slices import FOLLOW_UPS, any_unfinished
-from cacheservice.resp.table import COMMANDS, lower_name
+from cacheservice.resp.table import COMMANDS, lower_name, unknown_command
 from cacheservice.rpc.connection_pool import ConnectionPool
 from cacheservice.rpc.server import ConnectionBudget, internal_error, no_room
 from cacheservice.server.config import Settings
@@ -251,7 +252,13 @@ class Connection(Client):
         local = find_local(args)
         if local is not None:
             return local.run(self, args)
+        if self.is_too_new(lower_name(args[0])):
+            raise unknown_command(args)
         return run_to_end(self, args)
+
+    def is_too_new(self, name: bytes) -> bool:
+        """Whether some members lack the command of this name, which is in lower case."""
+        return name in NEW_COMMANDS and self.gateway.has_older_members()
 
     def may_begin(self, size: int) -> bool:
         """Whether there is memory to execute commands of `size` bytes."""
@@ -479,7 +486,7 @@ class Connection(Client):
                 if script is None:
                     break
                 args, size = script, size + len(script[1])
-            elif self.tracking is not None and self.tracking.must_run_alone(args):
+            elif self.is_too_new(name) or (self.tracking is not None and self.tracking.must_run_alone(args)):
                 break
             if self._outdated_by(args) or not self.may_begin(
                 size + (0 if window is None else window.request_bytes)

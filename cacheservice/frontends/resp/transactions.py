@@ -36,7 +36,7 @@ from cacheservice.resp.protocol import (
 from cacheservice.resp.scripting import SCRIPT_COMMANDS
 from cacheservice.resp.slices import indivisible
 from cacheservice.resp.splitting import may_split
-from cacheservice.resp.table import lookup
+from cacheservice.resp.table import lookup, unknown_command
 from cacheservice.resp.transaction import build
 from cacheservice.rpc.server import no_room
 
@@ -80,6 +80,8 @@ async def _enqueue_script(connection: Connection, args: list[bytes]) -> Reply:
 def _enqueue_command(connection: Connection, args: list[bytes]) -> Reply:
     state, name = connection.multi, args[0].lower()
     try:
+        if connection.is_too_new(name):
+            raise unknown_command(args)
         found = find_local(args) or lookup(args)
         if name in _IMMEDIATE:
             return connection.execute(args)

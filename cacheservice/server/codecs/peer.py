@@ -17,6 +17,7 @@ from cacheservice.node.loading.messages import Demand, Loan, Report
 from cacheservice.node.operations import Operation, Result, Transaction, TransactionResult, Write
 from cacheservice.node.tombstones.tombstones import DATABASE_0_KINDS, RangeKind, RangeTombstone
 from cacheservice.peer.v1 import peer_pb2
+from cacheservice.resp.older_nodes import check_forwarded
 from cacheservice.resp.protocol import Error
 from cacheservice.resp.scripting import DISABLED, SCRIPT_COMMANDS
 from cacheservice.resp.transaction import build
@@ -89,11 +90,13 @@ def _fill_attempts(forward: peer_pb2.ForwardRequest, operations: list[Operation]
         forward.retry_windows_ms.extend([min(window, _MAX_UINT32) for window in windows])
 
 
-def forwarded_batch(forward: peer_pb2.ForwardRequest, bounds: Bounds) -> decode.Decoded:
+def forwarded_batch(
+    forward: peer_pb2.ForwardRequest, bounds: Bounds, is_from_older: bool = False
+) -> decode.Decoded:
     """Decodes forwarded operations with their request ids. Raises InvalidArgument if the batch is invalid."""
     items = columns.listed(forward.operations)
     decode.batch_size("operations", items)
-    batch = decode.Decoded(items, lambda item: operation_from_proto(item, bounds))
+    batch = decode.Decoded(items, lambda item: operation_from_proto(item, bounds, is_from_older))
     ids: list[int] = columns.listed(forward.request_ids)
     if ids:
         windows: list[int] = columns.listed(forward.retry_windows_ms) or [0] * len(ids)
@@ -159,22 +162,26 @@ def range_tombstone_from_proto(tombstone: peer_pb2.RangeTombstone) -> RangeTombs
     return RangeTombstone(kind, tombstone.tag or tombstone.prefix, tombstone.version)
 
 
-def operation_from_proto(request: peer_pb2.Operation | driver_pb2.KeyOperation, bounds: Bounds) -> Operation:
+def operation_from_proto(
+    request: peer_pb2.Operation | driver_pb2.KeyOperation, bounds: Bounds, is_from_older: bool = False
+) -> Operation:
     """Decodes one of a batch of operations, from a client or another node."""
     kind: str = request.WhichOneof("operation") or ""
     if kind == "collection":
         return collections.operation(request.collection)
     if kind == "transaction" and isinstance(request, peer_pb2.Operation):
-        return _transaction(request.transaction, bounds)
+        return _transaction(request.transaction, bounds, is_from_older)
     return decode.key_operation(kind, getattr(request, kind, None), bounds)
 
 
-def _transaction(request: peer_pb2.Transaction, bounds: Bounds) -> Transaction:
+def _transaction(request: peer_pb2.Transaction, bounds: Bounds, is_from_older: bool) -> Transaction:
     commands = [columns.listed(command.arguments) or [b""] for command in columns.listed(request.commands)]
     watched = {decode.key_(each.key): each.state for each in columns.listed(request.watched)}
     try:
         if not bounds.allows_scripts and any(args[0].lower() in SCRIPT_COMMANDS for args in commands):
             raise Error(DISABLED)
+        if is_from_older:
+            check_forwarded(commands)
         operation = build(
             commands, request.protocol_version, request.database, watched, None, request.is_pipeline
         )

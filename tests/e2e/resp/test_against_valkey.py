@@ -24,8 +24,19 @@ from tests.effort import SOAK
 SEQUENCES = 100 if SOAK else 4
 UNORDERED = b"hkeys hvals smembers sinter sunion sdiff keys".split()
 RANDOM = b"spop srandmember hrandfield zrandmember".split()
-WITHOUT_TEMPLATE = {"eval", "eval_ro", "dump", "restore", "memory", "time", "publish", "spublish", "increx"}
-"""Scripts wrap the other commands, and Valkey 9.1 lacks INCREX. The replies of the rest differ by design."""
+NOT_IN_VALKEY = {"increx", "delex", "digest"}
+WITHOUT_TEMPLATE = {
+    "eval",
+    "eval_ro",
+    "dump",
+    "restore",
+    "memory",
+    "time",
+    "publish",
+    "spublish",
+    *NOT_IN_VALKEY,
+}
+"""Scripts wrap the other commands. The replies of the rest differ by design, or Valkey 9.1 lacks them."""
 
 
 class Frame(NamedTuple):

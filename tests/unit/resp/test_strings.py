@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.resp.node import Node
 
 
@@ -35,3 +37,53 @@ def test_increx_keeps_to_the_range_of_its_type() -> None:
     assert node("GET b") == b"-1.25"
     for options in ("", "BYFLOAT inf", "BYFLOAT 1 ENX", "BYFLOAT 1 LBOUND 2 UBOUND 1", "BYINT 1 BYFLOAT 1"):
         assert node(f"INCREX b {options}").startswith("ERR ")
+
+
+DIGEST_OF_V = "f7042be43fb80714"
+"""As Redis 8.8 returns it."""
+OTHER = "0" * 16
+
+
+def test_a_digest_has_sixteen_digits() -> None:
+    node = Node()
+    node("MSET {a}v v {a}z 7")
+    node("RPUSH list v")
+    assert [node(f"DIGEST {key}") for key in ("{a}v", "{a}z", "none")] == [
+        DIGEST_OF_V.encode(),
+        b"06eed105b82285fa",
+        None,
+    ]
+    assert node("DIGEST list").startswith("WRONGTYPE")
+
+
+@pytest.mark.parametrize(
+    ("condition", "holds"),
+    [
+        *[("IFEQ v", True), ("IFEQ w", False), ("IFNE v", False), ("ifne w", True)],
+        *[(f"IFDEQ {DIGEST_OF_V.upper()}", True), (f"IFDEQ {OTHER}", False)],
+        *[(f"IFDNE {DIGEST_OF_V}", False), (f"IFDNE {OTHER}", True)],
+    ],
+)
+def test_set_and_delex_compare_a_value_or_its_digest(condition: str, holds: bool) -> None:
+    node = Node()
+    assert node(f"DELEX a {condition}") == 0
+    assert node(f"SET a new {condition}") == (b"OK" if "NE" in condition.upper() else None)
+    node("SET a v")
+    assert (node(f"SET a new {condition} GET"), node("GET a")) == (b"v", b"new" if holds else b"v")
+    node("SET a v")
+    assert (node(f"DELEX a {condition}"), node("EXISTS a")) == (holds, not holds)
+
+
+def test_comparisons_have_the_errors_of_redis() -> None:
+    node = Node()
+    node("SET a v")
+    node("RPUSH list v")
+    assert node("SET a w IFNE x NX") == node("SET a w IFEQ v IFNE x") == "ERR syntax error"
+    assert (
+        node("SET a w IFDNE 0") == node("DELEX a IFDNE 0") == "ERR must be exactly 16 hexadecimal characters"
+    )
+    assert node("DELEX a IF v") == "ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE"
+    assert node("DELEX a IFEQ") == "ERR wrong number of arguments for 'delex' command"
+    assert node("SET list w IFNE x").startswith("WRONGTYPE")
+    assert node("DELEX list IFNE x") == "ERR Key should be of string type if conditions are specified"
+    assert [node("GET a"), node("DELEX list"), node("DELEX list")] == [b"v", 1, 0]

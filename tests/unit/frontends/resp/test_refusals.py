@@ -35,7 +35,7 @@ async def test_refusals_count_once_on_every_path_and_whichever_node_refuses() ->
         await redis.pipeline(*[f"SET k{number} {large}" for number in range(20)])
         await redis.pipeline("MULTI", "INCR a", "INCR b", "EXEC", "MULTI", f"APPEND a {large}", "EXEC")
         await redis.pipeline("MULTI", "XADD s * a b", "EXEC", f"MSETEX 2 a {large} b {large}", "EVAL x 0")
-        await redis.pipeline("CONFIG SET a b", "JSON.GET a", "NONE1", "NONE2", "SET a b IFNE c")
+        await redis.pipeline("CONFIG SET a b", "JSON.GET a", "NONE1", "NONE2", "INCREX a NX")
         await redis(f"SADD a {'m' * 4_000}")
         redis.writer.write(b"*2\r\n$3\r\nGET\r\n$99999999\r\n")
         await redis.until_closed()
@@ -49,7 +49,7 @@ async def test_refusals_count_once_on_every_path_and_whichever_node_refuses() ->
             "config|set unknown_command": 1,
             "json.* unknown_command": 1,
             "other unknown_command": 2,
-            "set unsupported": 1,
+            "increx unsupported": 1,
             "sadd key_size": 1,
             "other message_size": 1,
         }
@@ -85,8 +85,9 @@ async def test_refusals_in_scripts_count_even_if_they_are_swallowed() -> None:
 async def test_errors_of_redis_and_probes_do_not_count(cluster: RedisCluster, redis: RedisClient) -> None:
     await redis("SET a text")
     commands = "LPOP a", "INCR a", "GET", "SET a b c", "EXEC", "SELECT 99", "HELLO 4", "CLIENT CACHING yes"
-    probes = "CLUSTER SHARDS", "COMMAND DOCS", "CLIENT MAINT_NOTIFICATIONS ON", "DELEX a IFEQ b"
-    assert all(isinstance(reply, str) for reply in await redis.pipeline(*commands, *probes))
+    probes = "CLUSTER SHARDS", "COMMAND DOCS", "CLIENT MAINT_NOTIFICATIONS ON"
+    conditions = "DELEX a IFDEQ short", "DELEX a WHEN b", "DELEX a IFEQ"
+    assert all(isinstance(reply, str) for reply in await redis.pipeline(*commands, *conditions, *probes))
     assert not await refused(cluster)
 
 
