@@ -36,6 +36,8 @@ from cacheservice.server.gateway import (
 )
 
 RENAME_ATTEMPTS: Final = 5
+_OTHERS_PART: Final = 4
+"""While other connections use at most one part in so many of the buffers, a command may take the rest."""
 
 
 class CommandContext(Protocol):
@@ -165,10 +167,18 @@ async def _transact(
 
 @contextmanager
 def held_parts(context: CommandContext, count: int) -> Iterator[None]:
-    """Charges the connection for so many parts of a command. Raises Overloaded if there is no room."""
-    size = count * PART_BYTES
-    if size > MAX_WINDOW_BYTES and not context.budget.has_room(size):
-        raise no_room()
+    """Charges the connection for so many parts of a command. Raises Overloaded if others leave no room.
+
+    The command's own bytes are no overload: a retry would have them too. It is charged at most the whole
+    budget, which keeps other large commands out, because a client that overdraws the budget is dropped.
+    """
+    size, shared = count * PART_BYTES, context.budget.shared_budget
+    if size > MAX_WINDOW_BYTES:
+        if shared.used - context.budget.held > shared.limit // _OTHERS_PART and not context.budget.has_room(
+            size
+        ):
+            raise no_room()
+        size = min(size, max(0, shared.limit - context.budget.held))
     context.budget.hold(size)
     try:
         yield
