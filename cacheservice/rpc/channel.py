@@ -11,7 +11,8 @@ from urllib.parse import quote
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-from cacheservice.rpc.http2.blocking import PolledCall, PolledConnection, Poller, real_time
+from cacheservice.rpc.deadlines import real_time
+from cacheservice.rpc.http2.blocking import PolledCall, PolledConnection, Poller
 from cacheservice.rpc.http2.blocking_channel import BlockingChannel
 from cacheservice.rpc.http2.calls import CallFailed, ClientCall, ConnectFailed
 from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Channel, Connector

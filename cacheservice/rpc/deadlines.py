@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final
@@ -24,8 +25,18 @@ CLOCK_ID: Final = os.urandom(6).hex()
 """Names this process's clock, because a load balancer may pass each call to another server."""
 _MIN_GAIN_MS: Final = 5
 """Minimum improvement, in milliseconds, for which the estimate of the server's clock is updated."""
+_MIN_LAG_SECONDS: Final = 0.01
+"""A smaller difference between two clocks may be the time between their readings."""
 _ROUNDING_MS: Final = 2
 _MAX_DRIFT: Final[float] = MAX_DRIFT
+
+real_time: Final[Callable[[], float]] = partial(monotonic)
+"""The monotonic clock in seconds. The wrapper hides it from freezegun, which would stop all timeouts."""
+
+
+def may_freeze(loop: asyncio.AbstractEventLoop) -> bool:
+    """Whether the loop has asyncio's own clock, which is never cached, but which freezegun stops."""
+    return getattr(loop.time, "__func__", None) is asyncio.BaseEventLoop.time
 
 
 def clock_ms() -> int:
@@ -70,18 +81,32 @@ class ClockEstimate:
 
 
 class ServerClock(ClockEstimate):
-    """A ClockEstimate by the running event loop's time."""
+    """A ClockEstimate for deadlines by the running event loop's time.
+
+    asyncio's own loop stands still in a test that freezes the time, whereas the server's clock goes on.
+    So with that loop, the estimate uses the real time and no timer.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        super().__init__(self._loop.time)
+        self._may_freeze = may_freeze(self._loop)
+        super().__init__(real_time if self._may_freeze else self._loop.time)
         self.is_known: asyncio.Future[None] = self._loop.create_future()
         """A future that is done once the server's clock has been estimated for the first time."""
 
     def observe(self, reading_ms: int) -> None:
         if reading_ms and reading_ms > self._at_least(self._time() * 1_000) + _MIN_GAIN_MS:
-            # uvloop caches its time, which may be from before the reading. It is current in a timer.
-            self._loop.call_later(0.001, self._record, reading_ms)
+            if self._may_freeze:
+                self._record(reading_ms)
+            else:  # uvloop caches its time, which may be from before the reading. It is current in a timer.
+                self._loop.call_later(0.001, self._record, reading_ms)
+
+    def deadline_ms(self, deadline: float) -> int:
+        if self._may_freeze:
+            lag = real_time() - self._loop.time()
+            if abs(lag) > _MIN_LAG_SECONDS:
+                return super().deadline_ms(deadline + lag)
+        return super().deadline_ms(deadline)
 
     def _record(self, reading_ms: int) -> None:
         super().observe(reading_ms)

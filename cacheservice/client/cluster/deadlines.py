@@ -70,7 +70,7 @@ class DeadlineChannel:
                     if failure.status.code == DEADLINE_EXCEEDED:
                         self._clocks = {}  # A reading that came late shortens every deadline.
                     raise
-            await self._channel.sleep(0.001)  # uvloop caches its time, which may be from before the reading.
+            await self._channel.update_time()  # It must not be from before the reading.
             clock = ClockEstimate(now)
             clock.observe(max(1, int(reading["clock_ms"])))
             recent = dict(list(self._clocks.items())[1 - MAX_CLOCKS :])

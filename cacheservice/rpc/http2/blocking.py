@@ -17,7 +17,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import ceil
-from time import monotonic
 from typing import Any, Final
 
 from cacheservice.rpc.deadlines import reading_in
@@ -36,9 +35,6 @@ from cacheservice.util.threads import try_start_thread
 
 READ_BYTES: Final = 64 * 1024
 """Size of each socket read. Python allocates it every time, from 128 KiB on with extra system calls."""
-
-real_time: Final[Callable[[], float]] = partial(monotonic)
-"""The monotonic clock in seconds. The wrapper hides it from freezegun, which would stop all timeouts."""
 
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 

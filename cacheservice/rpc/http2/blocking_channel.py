@@ -8,7 +8,8 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from cacheservice.limits import HANDSHAKE_SECONDS
-from cacheservice.rpc.http2.blocking import PolledCall, PolledConnection, Poller, real_time
+from cacheservice.rpc.deadlines import real_time
+from cacheservice.rpc.http2.blocking import PolledCall, PolledConnection, Poller
 from cacheservice.rpc.http2.calls import CallFailed, ConnectFailed
 from cacheservice.rpc.http2.channel import CONNECT_SECONDS, Connector
 from cacheservice.rpc.http2.headers import (
@@ -67,6 +68,10 @@ class BlockingChannel:
     @staticmethod
     async def sleep(seconds: float) -> None:
         time.sleep(max(0, seconds))  # noqa: ASYNC251
+
+    @staticmethod
+    async def update_time() -> None:
+        """Does nothing, because `time` is never cached."""
 
     @staticmethod
     def time() -> float:

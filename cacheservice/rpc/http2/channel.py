@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Any, Generic, Self, TypeVar, cast
 
 from cacheservice.limits import HANDSHAKE_SECONDS
+from cacheservice.rpc.deadlines import may_freeze
 from cacheservice.rpc.http2.calls import ClientCall, ConnectFailed, UnaryCall
 from cacheservice.rpc.http2.headers import PERMISSION_DENIED, encode_headers, request_head
 from cacheservice.rpc.http2.memory_budget import MemoryBudget
@@ -316,6 +317,11 @@ class Channel:
     @staticmethod
     async def sleep(seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    @staticmethod
+    async def update_time() -> None:
+        """Waits until `time` is current. uvloop caches it until a timer is due."""
+        await asyncio.sleep(0 if may_freeze(asyncio.get_running_loop()) else 0.001)
 
     @staticmethod
     def time() -> float:

@@ -1,5 +1,4 @@
-import { clearTimeout, setTimeout } from "node:timers";
-import { setTimeout as delay } from "node:timers/promises";
+import { clearTimeout, delay, setTimeout } from "./timers.js";
 
 const callbacks = new WeakMap<AbortSignal, Set<() => void>>();
 

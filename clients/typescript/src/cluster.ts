@@ -1,5 +1,5 @@
+import { isIP } from "node:net";
 import { performance } from "node:perf_hooks";
-import { clearInterval, clearTimeout, setInterval, setTimeout } from "node:timers";
 import * as grpc from "@grpc/grpc-js";
 import { Connection, type Listener } from "./connection.js";
 import { UnauthenticatedError, type CacheError } from "./errors.js";
@@ -7,6 +7,7 @@ import { DriverServiceClient } from "./generated/cacheservice/driver/v1/driver.j
 import { ClusterServiceClient, MemberState, type KeySet, type Topology } from "./generated/cacheservice/v1/cluster.js";
 import { Pacer } from "./pacer.js";
 import { namespaceOf, prepareHash, Ring, ringMembers } from "./ring.js";
+import { clearInterval, clearTimeout, setInterval, setTimeout } from "./timers.js";
 import type { Security } from "./tls.js";
 
 const MIN_REFRESH_MS = 250;
@@ -297,7 +298,7 @@ export class Cluster {
   #dial<S>(service: Service<S>, address: string): S {
     const { credentials, options } = this.settings.security(address);
     const all = { ...CHANNEL_OPTIONS, ...options, ...this.settings.channelOptions, interceptors: [this.#addHeaders] };
-    return new service(address, credentials, all);
+    return new service(targetOf(address), credentials, all);
   }
 
   readonly #addHeaders: grpc.Interceptor = (options, nextCall) =>
@@ -322,4 +323,10 @@ function includes({ byDefault, exceptions }: KeySet, key: string): boolean {
 /** Encodes all but "/" and the unreserved characters of RFC 3986. Nodes compare the encoded form. */
 function percentEncode(text: string): string {
   return text.replace(/[^\w.~/-]/gu, (found) => Buffer.from(found).toString("hex").toUpperCase().replace(/../g, "%$&"));
+}
+
+/** Names an IP address as such. gRPC's default resolver would wait for a timer, which a test may have faked. */
+function targetOf(address: string): string {
+  const version = isIP(address.replace(/^\[|\]?:\d+$/g, ""));
+  return version && /^(\[.+\]|[^:]+):\d+$/.test(address) ? `ipv${version}:${address}` : address;
 }

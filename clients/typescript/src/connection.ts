@@ -1,5 +1,4 @@
 import { performance } from "node:perf_hooks";
-import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 import type * as grpc from "@grpc/grpc-js";
 import { Metadata } from "@grpc/grpc-js";
 import { backoff } from "./abort.js";
@@ -9,6 +8,7 @@ import { NodeClock } from "./clock.js";
 import { DeadlineExceededError, UnauthenticatedError, UnavailableError, type CacheError } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import { CUT_OFF, fromCall, fromStatus, INCONCLUSIVE, isTransient } from "./status.js";
+import { clearTimeout, setImmediate, setTimeout } from "./timers.js";
 import { decodeResponse } from "./wire.js";
 import type { Pacer } from "./pacer.js";
 

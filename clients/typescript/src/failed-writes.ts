@@ -1,9 +1,9 @@
 import { randomUUID } from "node:crypto";
-import { setTimeout } from "node:timers/promises";
 import { onAbort } from "./abort.js";
 import type { Cache } from "./client.js";
 import { CacheError, InvalidArgumentError, PermissionDeniedError, UnavailableError } from "./errors.js";
 import { isLost, isTooLarge } from "./status.js";
+import { delay } from "./timers.js";
 import { UncachedReason } from "./uncached.js";
 
 /** Memory for the keys of deletions, and as much for those of other writes: about 20,000 short ones each. */
@@ -127,7 +127,7 @@ export class FailedWrites {
     process.once("exit", giveUp);
     this.#isRetrying = true;
     while (this.#pending.size && !closed.aborted) {
-      await setTimeout(RETRY_MS, undefined, { ref: false });
+      await delay(RETRY_MS, undefined, { ref: false });
       await this.#removeAll();
     }
     this.#isRetrying = this.#hasReported = false;

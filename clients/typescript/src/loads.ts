@@ -2,7 +2,6 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { performance } from "node:perf_hooks";
-import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 import { inspect } from "node:util";
 import { abortable, backoff, onAbort, sleep, watcher, within } from "./abort.js";
 import { Effect, hasValue, leasedRead, type Lease, type LeasedRead, type Scope } from "./call.js";
@@ -22,6 +21,7 @@ import type { WriteOptions } from "./options.js";
 import { originOf, OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS } from "./origin.js";
 import type { Router } from "./router.js";
 import { isLost, isOutage, isTooLarge } from "./status.js";
+import { clearTimeout, setImmediate, setTimeout } from "./timers.js";
 import { UncachedReason } from "./uncached.js";
 import type { Values } from "./values.js";
 import { verify } from "./verify.js";

@@ -3,8 +3,6 @@
 
 import { randomBytes } from "node:crypto";
 import { performance } from "node:perf_hooks";
-import { clearTimeout, setTimeout } from "node:timers";
-import { setTimeout as delay } from "node:timers/promises";
 import { backoff, onAbort, sleep } from "./abort.js";
 import { Effect, type Scope } from "./call.js";
 import { CacheError, DeadlineExceededError, FailedPreconditionError } from "./errors.js";
@@ -12,6 +10,7 @@ import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import type { Router } from "./router.js";
 import { isOutage } from "./status.js";
+import { clearTimeout, delay, setTimeout } from "./timers.js";
 
 /** The part of the time to live that a holder gives up, because a node's clock may run faster than its own. */
 const MAX_DRIFT = 0.02;

@@ -1,3 +1,5 @@
+import { setImmediate } from "./timers.js";
+
 /** Opening a connection takes about a millisecond, and a cluster may have hundreds of nodes. */
 export const TASKS_PER_TURN = 8;
 

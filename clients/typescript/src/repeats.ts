@@ -1,11 +1,11 @@
 import { performance } from "node:perf_hooks";
-import { setTimeout } from "node:timers/promises";
 import { backoff } from "./abort.js";
 import { Call } from "./call.js";
 import type { Cluster, ClusterSettings } from "./cluster.js";
 import type { Connection } from "./connection.js";
 import type { CacheError } from "./errors.js";
 import { INCONCLUSIVE, isTransient } from "./status.js";
+import { delay } from "./timers.js";
 
 const MIN_ATTEMPT_MS = 1000;
 const MAX_ATTEMPT_MS = 60_000;
@@ -85,7 +85,7 @@ export class Repeats {
           timeoutMs = Math.max(timeoutMs, Math.min(2 * timeoutMs, MAX_ATTEMPT_MS));
       } else tried.clear();
       const pauseMs = Math.max(0, lostUntil - performance.now()) + backoff(failures, MAX_PAUSE_MS);
-      await setTimeout(pauseMs, undefined, { ref: false });
+      await delay(pauseMs, undefined, { ref: false });
     }
   }
 

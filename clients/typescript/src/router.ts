@@ -1,6 +1,4 @@
 import { performance } from "node:perf_hooks";
-import { clearInterval, setImmediate, setInterval } from "node:timers";
-import { setImmediate as nextTurn } from "node:timers/promises";
 import { AbandonedWrites } from "./abandoned.js";
 import { backoff, onAbort } from "./abort.js";
 import { Call, Effect, type Invoke, type Request, type Scope } from "./call.js";
@@ -13,6 +11,7 @@ import { NearCache, type NearCacheSettings } from "./near-cache/near-cache.js";
 import { Repeat, Repeats } from "./repeats.js";
 import { namespaceOf } from "./ring.js";
 import { INCONCLUSIVE, isOutage, isTooLarge, RETRYABLE } from "./status.js";
+import { clearInterval, nextTurn, setImmediate, setInterval } from "./timers.js";
 import { UncachedCalls, UncachedReason, type UncachedSettings } from "./uncached.js";
 
 /** The interval at which deadlines are checked while there are calls. It saves a timer for each call. */
@@ -210,7 +209,7 @@ export class Router implements Listener {
     if (signal) call.unsubscribe = onAbort(signal, () => this.#cancel(call, signal.reason));
     this.#checking ??= setInterval(this.#scheduleCheck, CHECK_MS);
     // An invalidation is sent at once. If a signal's listener makes it, the signal's other listeners must run first.
-    if (effect === Effect.Invalidation) queueMicrotask(() => this.#route(call, performance.now()));
+    if (effect === Effect.Invalidation) void Promise.resolve().then(() => this.#route(call, performance.now()));
     else this.#route(call, now);
   }
 

@@ -55,6 +55,20 @@ test("only the nodes that calls need are connected", async () => {
   expect(opened.mock.calls.length).toBeLessThanOrEqual(2);
 });
 
+test("a client that is made under fake timers connects, loads, locks and invalidates", async () => {
+  vi.useFakeTimers({ now: 0 });
+  onTestFinished(() => void vi.useRealTimers());
+  const cache = connect();
+  const values = cache.typed(bytes);
+  expect(`${await values.getOrLoad(key, () => Buffer.from("loaded"))}`).toBe("loaded");
+  await values.set(key, Buffer.from("set"), { tags: [key] });
+  expect(`${await values.get(key)}`).toBe("set");
+  await cache.invalidateTag(key);
+  expect(await values.get(key)).toBeUndefined();
+  await (await cache.lock(`${key}:lock`)).release();
+  await cache.close();
+});
+
 test("equal reads share no buffer, and none passes a write", async () => {
   const cache = connect().typed(bytes);
   await vi.waitFor(async () => {

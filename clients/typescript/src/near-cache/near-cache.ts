@@ -12,7 +12,8 @@ import { Copies, type Copy } from "./copies.js";
 import { observe, type NearCacheStats } from "./metrics.js";
 import { Allowance, ReadCounts } from "./popularity.js";
 import { HoldStream, type Holder } from "./stream.js";
-import { clearTimeout, REAL_CLOCKS, setTimeout, TimeSlice } from "./time.js";
+import { clearTimeout, setTimeout } from "../timers.js";
+import { REAL_CLOCKS, TimeSlice } from "./time.js";
 
 const MAX_WAIT_MS = 50;
 /** The time for which a node is not asked after its stream has failed, and if it is too old to have any. */

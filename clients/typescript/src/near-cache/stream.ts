@@ -3,7 +3,8 @@ import * as driver from "../generated/cacheservice/driver/v1/driver.js";
 import { GetOutcome } from "../generated/cacheservice/v1/cache.js";
 import { Copy, type Copies } from "./copies.js";
 import type { ReadCounts } from "./popularity.js";
-import { clearTimeout, setImmediate, setTimeout, type Clocks } from "./time.js";
+import { clearTimeout, setImmediate, setTimeout } from "../timers.js";
+import type { Clocks } from "./time.js";
 
 /** The share of a lease that is used, because the node's clock may run faster. */
 const USABLE = 0.98;

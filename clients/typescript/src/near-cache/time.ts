@@ -1,9 +1,7 @@
-// Clocks and timers are taken when this file is loaded, so that fake timers do not replace them later.
+// The clocks are taken when this file is loaded, so that fake timers do not replace them later.
 
 import { performance } from "node:perf_hooks";
-import * as timers from "node:timers";
-
-export const { clearTimeout, setImmediate, setTimeout } = timers;
+import { setImmediate } from "../timers.js";
 
 /** In milliseconds. The monotonic clock may stand while the machine is suspended, and the wall clock may be set. */
 export interface Clocks {
