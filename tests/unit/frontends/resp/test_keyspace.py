@@ -119,7 +119,7 @@ async def test_a_scan_asks_a_node_again_that_had_no_read_lease(monkeypatch: pyte
         redis, other = await cluster.connect("n1"), node_of(cluster.servers["n2"])
         await fill(redis, NAMES)
 
-        async def refuse_once(*_: object) -> None:
+        async def refuse_once(*_: object, **__: object) -> None:
             stall.undo()
             raise other.ownership.not_serving()
 
