@@ -125,6 +125,11 @@ public final class CacheserviceAutoConfiguration {
             });
   }
 
+  @Bean
+  static BeanFactoryPostProcessor cacheserviceOtherInterceptorsInstaller() {
+    return beans -> beans.addBeanPostProcessor(new OtherInterceptors());
+  }
+
   /** For the same reason, these hooks are no beans: another post-processor may need a DataSource. */
   @Bean
   static BeanFactoryPostProcessor cacheserviceObservationInstaller(Environment environment) {

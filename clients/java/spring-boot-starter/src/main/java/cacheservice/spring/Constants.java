@@ -7,7 +7,6 @@ import com.esotericsoftware.kryo.io.Input;
 import com.esotericsoftware.kryo.io.Output;
 import java.lang.reflect.Field;
 import java.lang.reflect.Modifier;
-import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collection;
 import java.util.Collections;
@@ -21,14 +20,14 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
-import org.springframework.beans.BeanUtils;
 import org.springframework.util.ReflectionUtils;
 import org.springframework.util.function.SingletonSupplier;
 
 /**
  * Keeps the identity of singletons and constants. An object in a static final field, such as a
  * Kotlin {@code object}, is stored as the name of that field, and a hit is the reader's own
- * instance. An object without {@code equals} that its class keeps in any other way is refused.
+ * instance, if that is in the same state. An object without {@code equals} that its class keeps in
+ * any other way is refused.
  */
 final class Constants {
   /**
@@ -36,8 +35,6 @@ final class Constants {
    * misses.
    */
   private static final long MARK = 0xC0_57A7_5EED_0001L;
-
-  private static final int STATE_DEPTH = 3;
 
   /**
    * What one class has.
@@ -48,10 +45,12 @@ final class Constants {
       Map<Object, String> names, Map<String, Object> instances, List<Field> registries) {}
 
   private final StaticFields statics;
+  private final States states;
   private final Map<Class<?>, Known> known = new ConcurrentHashMap<>();
 
-  Constants(StaticFields statics) {
+  Constants(StaticFields statics, States states) {
     this.statics = statics;
+    this.states = states;
   }
 
   /** Returns the serializer of a class, whose other instances go to {@code copies}. */
@@ -66,10 +65,7 @@ final class Constants {
         : new ByName(own, SingletonSupplier.of(copies));
   }
 
-  /**
-   * A name has all the fields of an instance and its state, either of which may differ in another
-   * process.
-   */
+  /** A name has all the fields of an instance, which may differ in another process. */
   private Known find(Class<?> type) {
     Map<Object, String> names = new IdentityHashMap<>();
     for (Field field :
@@ -79,8 +75,6 @@ final class Constants {
       }
     }
     Map<String, Object> instances = new HashMap<>();
-    names.replaceAll(
-        (value, name) -> name + Integer.toHexString(stateOf(value, STATE_DEPTH).hashCode()));
     names.forEach((value, name) -> instances.put(name, value));
     boolean hasEquals =
         ReflectionUtils.findMethod(type, "equals", Object.class).getDeclaringClass()
@@ -103,28 +97,6 @@ final class Constants {
     } catch (LinkageError cannotBeInitialized) {
       return null;
     }
-  }
-
-  /** Spells the simple values that final fields lead to. */
-  private static String stateOf(Object value, int depth) {
-    if (value instanceof Enum<?> constant) {
-      return constant.name();
-    } else if (value == null || value.getClass().getName().startsWith("java.")) {
-      return value != null && BeanUtils.isSimpleValueType(value.getClass()) ? value.toString() : "";
-    }
-    var parts = new ArrayList<String>();
-    ReflectionUtils.doWithFields(
-        value.getClass(),
-        field ->
-            parts.add(
-                field.getName() + "=" + stateOf(ReflectionUtils.getField(field, value), depth - 1)),
-        field ->
-            depth > 0
-                && Modifier.isFinal(field.getModifiers())
-                && !Modifier.isStatic(field.getModifiers())
-                && !UnstoredFields.includes(field)
-                && field.trySetAccessible());
-    return parts.stream().sorted().toList().toString();
   }
 
   private static boolean isRegistry(Field field) {
@@ -150,7 +122,7 @@ final class Constants {
     };
   }
 
-  private static final class ByName extends Serializer<Object> {
+  private final class ByName extends Serializer<Object> {
     private final Known known;
     private final Supplier<Serializer<Object>> copies;
 
@@ -179,6 +151,8 @@ final class Constants {
       output.writeString(name);
       if (name == null) {
         copies.get().write(kryo, output, value);
+      } else {
+        output.writeLong(states.digest(value));
       }
     }
 
@@ -197,7 +171,7 @@ final class Constants {
       String name = input.readString();
       Object value =
           name == null ? copies.get().read(kryo, input, type) : known.instances.get(name);
-      if (value == null) {
+      if (value == null || name != null && input.readLong() != states.digest(value)) {
         throw new KryoException("a constant of " + type.getName() + " has changed");
       }
       return value;

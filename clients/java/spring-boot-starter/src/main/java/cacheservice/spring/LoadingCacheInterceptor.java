@@ -182,7 +182,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
   }
 
   /** A source may throw where there is no tenant, and a shared cache needs none. */
-  private static Scope scopeOf(CacheClient client) {
+  static Scope scopeOf(CacheClient client) {
     try {
       return client.scope();
     } catch (RuntimeException hasNone) {
@@ -436,6 +436,8 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
     SpringsCall(Method method) {
       boolean isLater = isAsync(method.getReturnType()) || KotlinDetector.isSuspendingFunction(method) && suspendsForPublisher(method);
       caller = isLater ? new Caller(decorators, Scope.PLAIN) : null;
+      // Spring collects such a function's Flow in a coroutine of its own, which the tenant cannot follow.
+      if (isLater && KotlinDetector.isSuspendingFunction(method)) caller.hasLostTenant = true;
     }
 
     Object execute(CacheOperationInvoker invoker, Object target, Method method, Object[] arguments) {

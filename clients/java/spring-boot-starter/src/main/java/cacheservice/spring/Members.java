@@ -5,6 +5,9 @@ import com.esotericsoftware.kryo.KryoException;
 import com.esotericsoftware.kryo.Serializer;
 import com.esotericsoftware.kryo.io.Input;
 import com.esotericsoftware.kryo.io.Output;
+import java.io.IOException;
+import java.io.ObjectOutputStream;
+import java.io.OutputStream;
 import java.lang.reflect.Modifier;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
@@ -134,8 +137,7 @@ final class Members extends Serializer<Object> {
     switch (value) {
       case SortedSet<?> set -> kryo.writeClassAndObject(output, set.comparator());
       case SortedMap<?, ?> map -> kryo.writeClassAndObject(output, map.comparator());
-      case EnumMap<?, ?> map ->
-          kryo.writeClass(output, map.keySet().iterator().next().getDeclaringClass());
+      case EnumMap<?, ?> map -> kryo.writeClass(output, keyTypeOf(map));
       case LinkedCaseInsensitiveMap<?> map -> kryo.writeClassAndObject(output, map.getLocale());
       case Object _ when kind == SORTED ->
           kryo.writeClassAndObject(output, keysOf(value).spliterator().getComparator());
@@ -152,6 +154,26 @@ final class Members extends Serializer<Object> {
     for (Object member : members) {
       kryo.writeClassAndObject(output, member);
     }
+  }
+
+  /** An empty one shows it only to serialization. */
+  private static Class<?> keyTypeOf(EnumMap<?, ?> map) {
+    if (!map.isEmpty()) {
+      return map.keySet().iterator().next().getDeclaringClass();
+    }
+    var seen = new ArrayList<Class<?>>();
+    try (var stream =
+        new ObjectOutputStream(OutputStream.nullOutputStream()) {
+          @Override
+          protected void annotateClass(Class<?> type) {
+            seen.add(type);
+          }
+        }) {
+      stream.writeObject(map);
+    } catch (IOException error) {
+      throw new KryoException(error);
+    }
+    return seen.stream().filter(Class::isEnum).findFirst().orElseThrow();
   }
 
   private static Set<?> keysOf(Object value) {

@@ -14,8 +14,10 @@ import java.lang.reflect.Modifier;
 import java.lang.reflect.RecordComponent;
 import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.Collection;
 import java.util.Comparator;
 import java.util.List;
+import java.util.Map;
 import java.util.Objects;
 import java.util.UUID;
 import java.util.stream.Stream;
@@ -139,6 +141,15 @@ final class ObjectFields extends Serializer<Object> {
     }
   }
 
+  /** Hibernate's collections are left out, because they may not be loaded. */
+  private static Object[] membersOf(Object[] arguments) {
+    return Stream.of(arguments)
+        .filter(each -> each instanceof Collection || each instanceof Map)
+        .filter(each -> each.getClass().getName().startsWith("java."))
+        .map(Members::of)
+        .toArray();
+  }
+
   private Object assign(Kryo kryo, Input input, Class<?> type) {
     Object value = constructor == null ? kryo.newInstance(type) : instantiate();
     kryo.reference(value);
@@ -157,7 +168,12 @@ final class ObjectFields extends Serializer<Object> {
     Arrays.setAll(parts, _ -> kryo.readClassAndObject(input));
     Object[] passed = new Object[arguments.length];
     Arrays.setAll(passed, i -> parts[arguments[i]]);
+    Object[] before = ((ValueGraph) kryo).isReadingBack ? membersOf(passed) : null;
     Object value = instantiate(passed);
+    if (before != null && !Arrays.deepEquals(before, membersOf(passed))) {
+      throw ValueGraph.refusal(
+          value.getClass(), ", whose constructor would change a collection a second time");
+    }
     for (int i = 0; i < parts.length; i++) {
       if (!(value instanceof Record)) {
         ReflectionUtils.setField(fields.get(i), value, parts[i]);

@@ -6,7 +6,9 @@ import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Supplier;
 import org.springframework.cache.Cache;
+import org.springframework.cache.CacheManager;
 import org.springframework.cache.transaction.TransactionAwareCacheDecorator;
+import org.springframework.cache.transaction.TransactionAwareCacheManagerProxy;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 
 /**
@@ -35,6 +37,59 @@ class PinnedCache implements Cache {
     return PINNED.get();
   }
 
+  /** Pins all caches in this thread, or none if the scope is null. */
+  static void pin(Scope scope) {
+    PINNED.set(scope);
+  }
+
+  /** Returns a proxy whose caches note the tenant of a change before they put it off. */
+  static CacheManager keepingTenants(TransactionAwareCacheManagerProxy proxy) {
+    return new TransactionAwareCacheManagerProxy(proxy) {
+      @Override
+      public Cache getCache(String name) {
+        Cache cache = proxy.getCache(name);
+        if (cache == null
+            || !(withoutDeferral(cache) instanceof CacheserviceCache ours)
+            || !ours.hasTenants()) {
+          return cache;
+        }
+        return !LoadingCacheInterceptor.isResolving() && isResolving()
+            ? new TransactionAwareCacheDecorator(forOtherInterceptor(ours))
+            : new Deferring(ours);
+      }
+    };
+  }
+
+  private static final class Deferring extends TransactionAwareCacheDecorator {
+    private final CacheserviceCache ours;
+
+    Deferring(CacheserviceCache ours) {
+      super(ours);
+      this.ours = ours;
+    }
+
+    private Cache forThisCall() {
+      Scope scope = ours.scope();
+      ours.requireTenant(scope);
+      return new TransactionAwareCacheDecorator(new PinnedCache(ours, scope, null));
+    }
+
+    @Override
+    public void put(Object key, Object value) {
+      forThisCall().put(key, value);
+    }
+
+    @Override
+    public void evict(Object key) {
+      forThisCall().evict(key);
+    }
+
+    @Override
+    public void clear() {
+      forThisCall().clear();
+    }
+  }
+
   /** What Spring's decorator puts off until the commit has the tenant too. */
   static Cache of(Cache decorator, Scope scope, Caller caller) {
     Cache inner = withoutDeferral(decorator);
@@ -44,7 +99,7 @@ class PinnedCache implements Cache {
   }
 
   static Cache withoutDeferral(Cache cache) {
-    return cache.getClass() == TransactionAwareCacheDecorator.class
+    return cache.getClass() == TransactionAwareCacheDecorator.class || cache instanceof Deferring
         ? ((TransactionAwareCacheDecorator) cache).getTargetCache()
         : cache;
   }
@@ -68,15 +123,34 @@ class PinnedCache implements Cache {
    */
   static Cache forOtherInterceptor(CacheserviceCache cache) {
     Scope scope = cache.scope();
+    OtherInterceptors.Call call = OtherInterceptors.starting();
     return new PinnedCache(cache, scope, null) {
       @Override
       public void put(Object key, Object value) {
+        call.change(
+            () -> putIfCurrent(key, value),
+            (handler, error) -> handler.handleCachePutError(error, this, key, value));
+      }
+
+      private void putIfCurrent(Object key, Object value) {
         if (scope.isCurrent()) {
           super.put(key, value);
         } else {
-          evict(key);
+          super.evict(key);
           cache.countUncached(cache.spell(scope, key), value, Uncached.NO_TENANT);
         }
+      }
+
+      @Override
+      public void evict(Object key) {
+        call.change(
+            () -> super.evict(key),
+            (handler, error) -> handler.handleCacheEvictError(error, this, key));
+      }
+
+      @Override
+      public void clear() {
+        call.change(super::clear, (handler, error) -> handler.handleCacheClearError(error, this));
       }
     };
   }

@@ -167,7 +167,8 @@ final class UnstoredFields {
       return value instanceof Object[] members ? members : null;
     } else if (isOfJdk(value) && (value instanceof Collection || value instanceof Map)) {
       return Members.of(value);
-    } else if (value.getClass() == Object.class) {
+    } else if (value.getClass() == Object.class
+        || value.getClass().getPackageName().equals("java.util.concurrent.locks")) {
       return new Object[0]; // A lock.
     }
     var fields = new ArrayList<Field>();

@@ -25,7 +25,7 @@ final class ValueFormat {
 
   /** {@code hibernate} is null in an application without it. */
   ValueFormat(List<String> packages, ClassLoader loader, HibernateValues hibernate) {
-    var constants = new Constants(new StaticFields(packages, loader));
+    var constants = new Constants(new StaticFields(packages, loader), new States(packages));
     this.graphs =
         new Pool<>(true, true, 64) {
           @Override
@@ -109,7 +109,9 @@ final class ValueFormat {
     if (graph.describesCollections) ByteBuffer.wrap(bytes).order(ByteOrder.LITTLE_ENDIAN).putInt(MAGIC_WITH_DESCRIPTIONS);
     List<Object> originals = List.copyOf(graph.incomplete);
     graph.incomplete.clear();
+    graph.isReadingBack = true;
     require(expected, read(graph, bytes));
+    graph.isReadingBack = false;
     if (!originals.isEmpty()) UnstoredFields.requireRestored(originals, graph.incomplete);
     free(graph);
     return bytes;

@@ -72,6 +72,9 @@ final class ValueGraph extends Kryo {
   /** Whether the entry says of each collection how it finds and orders its members. */
   boolean describesCollections;
 
+  /** Whether the entry is read in order to check it, before it is stored. */
+  boolean isReadingBack;
+
   /** The collection that is about to be written without its members, for its {@link Wrappers}. */
   Object hollow;
 

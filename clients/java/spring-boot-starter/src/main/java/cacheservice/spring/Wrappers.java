@@ -111,7 +111,13 @@ final class Wrappers extends Serializer<Object> {
 
   private static Object coreOf(Object wrapper) {
     Object core = firstField(wrapper);
-    if (core instanceof Collection || core instanceof Map) {
+    if (wrapper instanceof List<?> list
+        && !Members.handles(core.getClass())
+        && !handles(core.getClass())) {
+      return new ArrayList<>(list); // All lists find their members alike.
+    } else if (core instanceof Collection || core instanceof Map) {
+      // A getter may wrap a lazy association, which this loads.
+      (core instanceof Map<?, ?> map ? map.entrySet() : (Collection<?>) core).iterator();
       return core;
     }
     // This is what writeReplace has made of it, as it does for List.of and EnumSet.

@@ -9,7 +9,9 @@ import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
+import java.util.Collections;
 import java.util.List;
+import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import org.hibernate.LazyInitializationException;
@@ -94,6 +96,13 @@ class ApplicationTest {
     }));
     Owner ada = cache("owners").get(id, Owner.class);
     assertThat(ada.getChildren()).hasSize(2).allMatch(child -> child.getParent() == ada);
+  }
+
+  @Test
+  void anAssociationThatAGetterWrapsIsLoaded() {
+    transactions.executeWithoutResult(status ->
+        cache("owners").get(id, () -> Collections.unmodifiableSet(owners.getReferenceById(1L).getChildren())));
+    assertThat(cache("owners").get(id, Set.class).size()).isEqualTo(2);
   }
 
   private String readElsewhere(String row) {

@@ -7,6 +7,8 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import cacheservice.CacheClient;
 import cacheservice.Uncached;
 import cacheservice.spring.shop.Owner;
+import com.google.common.collect.ImmutableList;
+import com.google.common.collect.Lists;
 import java.math.BigDecimal;
 import java.time.DayOfWeek;
 import java.time.LocalDate;
@@ -15,6 +17,7 @@ import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Collection;
 import java.util.Collections;
+import java.util.EnumMap;
 import java.util.EnumSet;
 import java.util.HashMap;
 import java.util.HexFormat;
@@ -30,9 +33,11 @@ import java.util.UUID;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.ReentrantLock;
 import java.util.function.Supplier;
 import kotlin.Lazy;
 import kotlin.LazyKt;
+import kotlin.Metadata;
 import kotlin.collections.MapsKt;
 import org.junit.jupiter.api.Test;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
@@ -101,6 +106,7 @@ class FaithfulHitsTest {
     final String first;
     final transient Lazy<String> greeting;
     final transient Object lock = new Object();
+    final transient ReentrantLock guard = new ReentrantLock();
 
     Person(String first) {
       this(first, "Hello");
@@ -132,6 +138,25 @@ class FaithfulHitsTest {
     @Override
     public Set<Entry<String, Integer>> entrySet() {
       return all.entrySet();
+    }
+  }
+
+  static final class Rates {
+    static final Rates CURRENT = new Rates();
+    final Map<String, List<Integer>> byCurrency = new HashMap<>();
+    int version;
+  }
+
+  /** This is how Kotlin compiles an object with a property. */
+  @Metadata
+  static final class Limits {
+    static final Limits INSTANCE = new Limits();
+    static int max;
+  }
+
+  record Cart(List<String> lines) {
+    Cart {
+      lines.add("shipping");
     }
   }
 
@@ -170,6 +195,40 @@ class FaithfulHitsTest {
         .extracting("name")
         .isEqualTo("denied");
     assertThat(decision.others().getLast()).isSameAs(Elsewhere.GUEST);
+  }
+
+  @Test
+  void constantsInAnotherStateAreMisses() {
+    List<Object> constants = List.of(Rates.CURRENT, Limits.INSTANCE);
+    for (Runnable change :
+        List.<Runnable>of(
+            () -> Rates.CURRENT.version++,
+            () -> Rates.CURRENT.byCurrency.put("EUR", new ArrayList<>()),
+            () -> Rates.CURRENT.byCurrency.get("EUR").add(2),
+            () -> Limits.max++)) {
+      byte[] entry = format.encode(constants);
+      assertThat(format.decode(entry)).isEqualTo(constants);
+      change.run();
+      assertThatThrownBy(() -> format.decode(entry)).hasMessageContaining("has changed");
+    }
+  }
+
+  @Test
+  void constructorsThatWouldChangeCollectionsAgainAreRefused() {
+    assertRefused(new Cart(new ArrayList<>()));
+  }
+
+  @Test
+  void wrappedListsOfAnyClassAndEmptyEnumMapsHit() {
+    for (Object each :
+        List.of(
+            Collections.unmodifiableList(ImmutableList.of(1, 2)),
+            Collections.unmodifiableList(Lists.transform(List.of(1), number -> number + 1)),
+            Collections.unmodifiableMap(new EnumMap<>(DayOfWeek.class)))) {
+      assertThat(hit(each)).isEqualTo(each);
+    }
+    var days = hit(new EnumMap<DayOfWeek, Integer>(DayOfWeek.class));
+    assertThat(days.put(DayOfWeek.MONDAY, 1)).isNull();
   }
 
   @Test

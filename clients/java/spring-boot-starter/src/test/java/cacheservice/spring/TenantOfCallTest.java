@@ -26,14 +26,21 @@ import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.aop.support.AbstractBeanFactoryPointcutAdvisor;
 import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
 import org.springframework.cache.annotation.AnnotationCacheOperationSource;
 import org.springframework.cache.annotation.CacheEvict;
 import org.springframework.cache.annotation.CachePut;
 import org.springframework.cache.annotation.Cacheable;
+import org.springframework.cache.interceptor.BeanFactoryCacheOperationSourceAdvisor;
 import org.springframework.cache.interceptor.CacheInterceptor;
+import org.springframework.cache.interceptor.LoggingCacheErrorHandler;
+import org.springframework.cache.jcache.interceptor.BeanFactoryJCacheOperationSourceAdvisor;
+import org.springframework.cache.transaction.TransactionAwareCacheDecorator;
 import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.transaction.support.TransactionTemplate;
 import reactor.core.publisher.Flux;
@@ -90,6 +97,14 @@ class TenantOfCallTest {
 
     @CacheEvict(cacheNames = "products", key = "#p0", condition = "true")
     public Object evict(Object id, Continuation<? super String> continuation) {
+      throw new AssertionError("an interceptor stands for this body");
+    }
+  }
+
+  /** Without Kotlin's metadata, only the return type can tell that it has many values. */
+  static class SuspendingForFlow {
+    @CachePut(cacheNames = "products", key = "#p0")
+    public Flux<String> put(Object id, Continuation<?> continuation) {
       throw new AssertionError("an interceptor stands for this body");
     }
   }
@@ -167,6 +182,16 @@ class TenantOfCallTest {
     assertThat(stored()).isEqualTo("put globex");
     transactions.executeWithoutResult(
         _ -> as("acme", callable(() -> products(decorated).put(id, "direct"))));
+    assertThat(stored()).isEqualTo("direct globex");
+    Cache kept = products(decorated);
+    for (Runnable deletion : List.<Runnable>of(() -> kept.evict(id), kept::clear)) {
+      fill();
+      transactions.executeWithoutResult(_ -> as("acme", callable(deletion)));
+      assertThat(stored()).isEqualTo("- globex");
+    }
+    Cache withoutBean = new TransactionAwareCacheDecorator(products(plain));
+    transactions.executeWithoutResult(
+        _ -> as("acme", callable(() -> withoutBean.put(id, "direct"))));
     assertThat(stored()).doesNotContain("direct");
   }
 
@@ -232,11 +257,12 @@ class TenantOfCallTest {
     return (Suspending) factory.getProxy();
   }
 
-  @Test
-  void anotherInterceptorStoresOnlyWhileTheTenantIsItsCallers() {
+  @ParameterizedTest
+  @ValueSource(booleans = {false, true})
+  void anotherInterceptorStoresOnlyWhileTheTenantIsItsCallers(boolean isDecorated) {
     var interceptor = new CacheInterceptor();
     interceptor.setCacheOperationSource(new AnnotationCacheOperationSource());
-    interceptor.setCacheManager(plain.getBean(CacheManager.class));
+    interceptor.setCacheManager((isDecorated ? decorated : plain).getBean(CacheManager.class));
     interceptor.afterSingletonsInstantiated();
     var factory = new ProxyFactory(new Later());
     factory.addAdvice(interceptor);
@@ -254,6 +280,64 @@ class TenantOfCallTest {
       load.join();
       assertThat(stored()).isEqualTo(completer.equals("acme") ? "row globex" : "- globex");
     }
+  }
+
+  @Test
+  void flowsOfSuspendingFunctionsAreNotStored() {
+    var factory = new ProxyFactory(new SuspendingForFlow());
+    factory.addAdvice(plain.getBean(CacheInterceptor.class));
+    factory.addAdvice((MethodInterceptor) _ -> Flux.just("row"));
+    var functions = (SuspendingForFlow) factory.getProxy();
+    fill();
+    Flux<String> rows =
+        as(
+            "acme",
+            () ->
+                MonoKt.<Flux<String>>mono(
+                        Dispatchers.getUnconfined(), (_, next) -> functions.put(id, next))
+                    .block());
+    assertThat(rows.blockLast()).isEqualTo("row");
+    assertThat(stored()).isEqualTo("- globex");
+  }
+
+  /** Applies the advice that the advisor has once it is a bean. */
+  private static Methods advised(
+      AbstractBeanFactoryPointcutAdvisor advisor, MethodInterceptor advice) {
+    advisor.setAdvice(advice);
+    plain.getBeanFactory().initializeBean(advisor, "advisor");
+    var factory = new ProxyFactory(new Methods());
+    factory.addAdvice(advisor.getAdvice());
+    return (Methods) factory.getProxy();
+  }
+
+  @Test
+  void jcacheRemovesForTheTenantWithWhichTheMethodBegan() {
+    // It does what JCache's does. That API on the class path would change all other tests' beans.
+    MethodInterceptor removing =
+        invocation -> {
+          invocation.proceed();
+          products(plain).evict(id);
+          return null;
+        };
+    Methods methods = advised(new BeanFactoryJCacheOperationSourceAdvisor(), removing);
+    fill();
+    as("acme", callable(() -> methods.evict(id, TenantOfCallTest::becomeGlobex)));
+    assertThat(stored()).isEqualTo("- globex");
+  }
+
+  @Test
+  void failedEvictionsOfAnotherInterceptorReachItsHandlerAndTheSubscriber() {
+    var interceptor = new CacheInterceptor();
+    interceptor.setCacheOperationSource(new AnnotationCacheOperationSource());
+    interceptor.setCacheManager(plain.getBean(CacheManager.class));
+    interceptor.afterSingletonsInstantiated();
+    Methods methods = advised(new BeanFactoryCacheOperationSourceAdvisor(), interceptor);
+    Flux<String> rows = Flux.just("row");
+    assertThatThrownBy(() -> methods.evictFlux(id, rows).blockLast())
+        .isInstanceOf(InvalidArgument.class);
+    assertThatThrownBy(() -> collect(methods.clearFlow(rows))).isInstanceOf(InvalidArgument.class);
+    interceptor.setErrorHandler(new LoggingCacheErrorHandler());
+    assertThat(methods.evictFlux(id, rows).blockLast()).isEqualTo("row");
   }
 
   @Test
