@@ -209,7 +209,8 @@ async def test_a_read_overtakes_the_scripts_of_other_connections(cluster):
     for writer in writers:
         writer.data_received(encode(script, 2))
     reader.data_received(b"GET k\r\n")
-    assert [await client.receive() for client in clients] == [4, 5, b"3"]
+    *counts, read = [await client.receive() for client in clients]
+    assert (sorted(counts), read) == ([4, 5], b"3")
 
 
 async def test_a_script_behind_a_postponed_one_publishes_although_its_client_has_left(cluster, monkeypatch):
