@@ -11,7 +11,7 @@ BENCHMARKS = {
     "store": "churn hit_ratio memory policies speed",
     "features": "features",
     "client": "adapters builds grpc_responses near_cache spring",
-    "cluster": "abuse capacity density failover fleet follow moving production tail",
+    "cluster": "abuse capacity density failover fleet follow moving production tail tenants",
     "demos": "restart storms",
 }
 """By folder. The other modules in these folders, and those in `harness`, are their parts."""
