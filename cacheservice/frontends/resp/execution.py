@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
-from cacheservice.errors import AnswerTooLarge, CacheServiceError, Postponed
+from cacheservice.errors import AnswerTooLarge, CacheServiceError, InvalidArgument, Postponed
 from cacheservice.frontends.resp.batches import COMMANDS_PER_STEP, MAX_WINDOW_BYTES, MAX_WINDOW_KEYS
 from cacheservice.frontends.resp.errors import Withheld, error_reply, is_withheld
 from cacheservice.frontends.resp.many_keys import DELETIONS, SLICED, Tally
@@ -38,6 +38,8 @@ from cacheservice.server.gateway import (
 RENAME_ATTEMPTS: Final = 5
 _OTHERS_PART: Final = 4
 """While other connections use at most one part in so many of the buffers, a command may take the rest."""
+_MAX_OVERDRAFT: Final = 1.5
+"""How far one command may exceed the clients' part of the buffers. With 64 MiB, the longest one fits."""
 
 
 class CommandContext(Protocol):
@@ -171,9 +173,12 @@ def held_parts(context: CommandContext, count: int) -> Iterator[None]:
 
     The command's own bytes are no overload: a retry would have them too. It is charged at most the whole
     budget, which keeps other large commands out, because a client that overdraws the budget is dropped.
+    Raises InvalidArgument if the parts would not fit even alone.
     """
     size, shared = count * PART_BYTES, context.budget.shared_budget
     if size > MAX_WINDOW_BYTES:
+        if count > (most := int(shared.limit * _MAX_OVERDRAFT) // PART_BYTES):
+            raise InvalidArgument.of("keys", f"at most {most:,} with this max_buffer_memory", f"{count:,}")
         if shared.used - context.budget.held > shared.limit // _OTHERS_PART and not context.budget.has_room(
             size
         ):

@@ -21,6 +21,12 @@ async def test_an_idle_node_takes_an_mset_that_fills_most_of_its_buffers(name: s
         assert await redis("DBSIZE") == KEYS
 
 
+async def test_a_command_that_no_retry_could_fit_names_the_setting():
+    async with redis_cluster(max_buffer_memory="8MiB") as cluster:
+        redis = await cluster.connect()
+        assert "with this max_buffer_memory" in await redis(["MGET", *map(str, range(2 * KEYS))])
+
+
 async def test_many_parts_are_refused_while_others_use_the_buffers() -> None:
     async with redis_cluster() as cluster:
         redis, budget = await cluster.connect(), redis_listener_of(cluster.servers["n1"]).clients.budget
