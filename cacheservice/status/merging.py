@@ -92,8 +92,6 @@ class ClusterStatus:
         }
         warnings = [each.as_json() for each in self.warnings]
         return {
-            "nodes": list(self.nodes),
-            "silent": list(self.silent),
             "keys": keys,
             "warnings": warnings,
             "under_replicated_entries": self.under_replicated_entries,

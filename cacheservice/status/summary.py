@@ -56,7 +56,8 @@ def summarize(status: ClusterStatus) -> list[Sentence]:
 
 def as_json(status: ClusterStatus) -> dict[str, Any]:
     """Returns the status with its summary, whose tone is that of its first sentence."""
-    return status.as_json() | {"summary": [asdict(each) for each in summarize(status)]}
+    nodes = {"nodes": list(status.nodes), "silent": list(status.silent)}
+    return nodes | status.as_json() | {"summary": [asdict(each) for each in summarize(status)]}
 
 
 def _verb(names: Collection[str], singular: str = "is", plural: str = "are") -> str:
