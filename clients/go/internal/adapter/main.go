@@ -66,11 +66,21 @@ type request struct {
 
 type tenantKey struct{}
 
+// caller is immutable, because the client loads nothing in the background otherwise.
+type caller struct {
+	id     int
+	tenant string
+}
+
+// became has the tenants that loaders have changed to, by the ids of their requests.
+var became sync.Map
+
 func tenantOf(ctx context.Context) string {
-	if tenant, ok := ctx.Value(tenantKey{}).(*atomic.Pointer[string]); ok {
-		return *tenant.Load()
+	own, _ := ctx.Value(tenantKey{}).(caller)
+	if tenant, ok := became.Load(own.id); ok {
+		return tenant.(string)
 	}
-	return ""
+	return own.tenant
 }
 
 // loaderError wraps a real error of the kind that the runner has asked for.
@@ -150,9 +160,7 @@ func main() {
 		} else if err != nil {
 			log.Fatal(err)
 		}
-		var tenant atomic.Pointer[string]
-		tenant.Store(&r.Tenant)
-		ctx, cancel := context.WithCancel(context.WithValue(context.Background(), tenantKey{}, &tenant))
+		ctx, cancel := context.WithCancel(context.WithValue(context.Background(), tenantKey{}, caller{r.ID, r.Tenant}))
 		a.cancels.Store(r.ID, cancel)
 		go func() {
 			defer a.cancels.Delete(r.ID)
@@ -337,7 +345,7 @@ func (a *adapter) load(ctx context.Context, cache cacheservice.Cache[json.RawMes
 	defer context.AfterFunc(ctx, func() { a.write(map[string]any{"id": id, "event": "stop"}) })()
 	r := <-loaded
 	if r.Becomes != "" {
-		ctx.Value(tenantKey{}).(*atomic.Pointer[string]).Store(&r.Becomes)
+		became.Store(id, r.Becomes)
 	}
 	switch {
 	case r.Unencodable:
