@@ -199,7 +199,8 @@ class TenantsBeanTest {
       });
       assertThat(stored()).isEqualTo("- globex");
     }
-    transactions.executeWithoutResult(status -> as("acme", () -> shop.plain(id, () -> "loaded")));
+    // A node cannot tell that a transaction began after the last removal if less than a round trip lies between them.
+    while (stored().equals("- globex")) transactions.executeWithoutResult(status -> as("acme", () -> shop.plain(id, () -> "loaded")));
     assertThat(stored()).isEqualTo("loaded globex");
     transactions.executeWithoutResult(status -> as("acme", () -> shop.put(id, "put")));
     assertThat(stored()).isEqualTo("put globex");
