@@ -3,8 +3,8 @@
 Such a node checks each write against every tenant's pattern, and refuses all flushes once it has 256.
 
 - While one is a member here or in another region, the cluster takes no more than MAX_TENANTS.
-- If one joins a cluster that has more, it gets the latest. The others count as dropped from a full table, so
-  its entries are compared with those of the other nodes.
+- If one joins a cluster that has more, it gets the latest few. The others count as dropped from a full table,
+  so its entries are compared with those of the other nodes.
 - It takes those in its files for tags that no entry has; see tombstones/stored_form.py.
 """
 
@@ -24,6 +24,8 @@ TENANT_PROTOCOL = 17
 """The first protocol between nodes that has the index."""
 MAX_TENANTS = 250
 """Leaves an older node room for the patterns of flushes."""
+FEW_TENANTS = 8
+"""An older node sweeps all its keys for those that it fetches. With 200, that gets it excluded."""
 
 
 def is_older(protocol: int) -> bool:
@@ -71,8 +73,12 @@ class OlderNodes:
 
     def withheld_until(self) -> int:
         """Returns the version up to which older nodes get no range tombstones of tenants, or 0."""
-        latest = nlargest(MAX_TENANTS + 1, self._table.versions_of_tenants())
-        return latest[-1] if len(latest) > MAX_TENANTS else 0
+        versions = self._table.versions_of_tenants()
+        if len(versions) <= MAX_TENANTS:
+            return 0
+        # Without a second copy to compare with, it would drop its entries.
+        count = FEW_TENANTS if self._ownership.configuration.volatile.copies > 1 else MAX_TENANTS
+        return nlargest(count + 1, versions)[-1]
 
     def sendable(self, tombstones: list[RangeTombstone]) -> list[RangeTombstone]:
         """Returns those of the table's range tombstones that an older node gets."""

@@ -156,9 +156,9 @@ async def test_beside_an_older_node_concurrent_coordinators_stay_within_its_limi
     assert len(held) == 30
 
 
-@pytest.mark.parametrize(("removals", "is_compared"), [(10, False), (30, True)])
+@pytest.mark.parametrize(("removals", "fetched", "is_compared"), [(10, 10, False), (30, 8, True)])
 async def test_an_older_node_that_returns_gets_the_latest_and_keeps_no_removed_entry(
-    monkeypatch, removals, is_compared
+    monkeypatch, removals, fetched, is_compared
 ):
     monkeypatch.setattr(older_nodes, "MAX_TENANTS", 10)
     cluster = await filled(40)
@@ -173,7 +173,7 @@ async def test_an_older_node_that_returns_gets_the_latest_and_keeps_no_removed_e
     await cluster.heal()
     old = cluster.nodes["n4"].shard
     assert {each.pattern for each in old.range_tombstones} == {
-        Scope(each).everything() for each in range(removals - 10, removals)
+        Scope(each).everything() for each in range(removals - fetched, removals)
     }
     left = {key for each in range(removals, 40) for key in keys_of(each)}
     assert {key for node in cluster.nodes.values() for key in node.shard.store} == left
