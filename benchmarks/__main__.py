@@ -1,7 +1,5 @@
 """Runs a benchmark by its name: `python -m benchmarks NAME [ARGUMENTS]`. Without a name, lists them."""
 
-from __future__ import annotations
-
 import ast
 import os
 import sys

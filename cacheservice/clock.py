@@ -3,8 +3,6 @@
 Everything at or below node/ takes a Clock, so that a whole cluster can run in virtual time.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from pathlib import Path

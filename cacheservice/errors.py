@@ -43,8 +43,6 @@ A cache miss or a failed condition is a result, not an error. Each class has a `
 gRPC status and back. So an error keeps its class across nodes and in the client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, ClassVar
 

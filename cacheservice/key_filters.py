@@ -10,8 +10,6 @@ caches hear of the whole prefix. A prefix can have 256 different filters within 
 The patterns `of_tenant` have no such limit: a node recognizes them, and finds them by a key's mark.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence

@@ -8,8 +8,6 @@ three exceptions:
 - A name of zero or more NULs gets one more NUL, so that the empty name exists and sorts first.
 """
 
-from __future__ import annotations
-
 from codecs import utf_8_decode
 from collections.abc import Iterable
 from typing import Final

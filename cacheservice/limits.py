@@ -1,7 +1,5 @@
 """Size limits of the API and of batched messages, shared by nodes and clients."""
 
-from __future__ import annotations
-
 from typing import Final
 
 MAX_KEY_BYTES: Final = 3 * 1024

@@ -9,8 +9,6 @@ Nodes apply the rule to leases, and clients to their own loads while no node res
 gives the reasons. Times are in seconds, of any one clock.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -10,8 +10,6 @@ attributes of each member, so that they can be changed node by node. The highest
 members applies, and a namespace is colocated if any member says so.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator

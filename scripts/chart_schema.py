@@ -1,7 +1,5 @@
 """The schema of the Helm chart's values: written by hand, but for `settings`, which are those of a node."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

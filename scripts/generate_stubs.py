@@ -4,8 +4,6 @@ Runs in an environment with the group `stubs`, which holds the oldest protobuf t
 generated code refuses a runtime older than itself.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Writes the tables of docs/reference/redis-commands.md from the registered commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cacheservice.frontends.resp import listener  # noqa: F401 (its imports register all commands)

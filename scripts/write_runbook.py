@@ -1,7 +1,5 @@
 """Writes the copy of the runbook that nodes serve, to which the status page links."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from posixpath import dirname, normpath

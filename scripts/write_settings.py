@@ -1,7 +1,5 @@
 """Writes the settings into docs/reference/settings.md and into the schema of the Helm chart's values."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cacheservice.server.config import Settings, default_of, description_of

@@ -6,8 +6,6 @@ on, and must not use the codec. The sources are parsed, not imported, so this al
 file is broken.
 """
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys
@@ -41,7 +39,6 @@ HEADER = '''
 # mypy: disable-error-code="call-overload, no-any-return"
 """The blocking twins of the async commands and collections."""
 
-from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """Certificates for tests, of authorities that only they know."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 

@@ -16,8 +16,6 @@ A comment on the line before the block, which readers do not see, says what else
 file, and <!-- not run: REASON --> of what is only checked.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """How much work randomised and repetitive tests do; see CONTRIBUTING.md."""
 
-from __future__ import annotations
-
 import os
 
 from hypothesis import settings

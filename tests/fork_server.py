@@ -5,8 +5,6 @@ passes its arguments, environment, folder, standard streams and signals to a for
 Each command still has a process of its own, which ends through the interpreter's normal shutdown.
 """
 
-from __future__ import annotations
-
 import gc
 import marshal
 import os

@@ -1,7 +1,5 @@
 """Opens grpcio channels, and converts grpcio's errors to those of cacheservice."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 python tests/installed_wheel.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from importlib.resources import files

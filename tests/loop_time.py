@@ -1,7 +1,5 @@
 """Lets time limits end when a test says so: a short real one may end before the test is ready."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Programs that tests need, and that .ci/run installs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

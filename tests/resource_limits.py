@@ -1,7 +1,5 @@
 """Limits for this process, as on a full disk or with too many open files."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Time that stands still while a busy machine does not let the event loop run."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """The proto files, and stubs with all rpcs of a servicer. Of two with one name, they call the driver's."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pkgutil import iter_modules
 from types import SimpleNamespace

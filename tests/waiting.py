@@ -1,7 +1,5 @@
 """Polls for a condition without blocking the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

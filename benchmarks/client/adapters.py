@@ -6,8 +6,6 @@ A ratio is our rate divided by the other's. Values are small dictionaries, which
 hit, get_many reads 20 keys, and add finds its key absent. A session is loaded, changed and saved.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import functools

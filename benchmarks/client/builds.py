@@ -7,8 +7,6 @@ Run it in build/compiled; OTHER_BUILD is the same folder of another checkout. Th
 so that what else the machine does meets both alike. Printed is the median of the rounds' ratios.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

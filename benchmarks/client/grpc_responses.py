@@ -8,8 +8,6 @@ the queries, 60 callers at two processes ask at once for a response that has exp
 The table `near` repeats the latency with near_cache = true in the responses' namespace.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

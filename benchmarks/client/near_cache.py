@@ -9,8 +9,6 @@ hits     One caller reads popular keys from Go and from Node.js. The benchmarks 
          then run their rows with a near cache.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

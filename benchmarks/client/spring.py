@@ -12,8 +12,6 @@ calls the cached method, and the sides take turns. The rows with `near_cache = t
 list of 100 records that takes 20 kB.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -18,8 +18,6 @@ With `--pod`, the nodes have the chart's production values, changed by `--set`, 
 only their peak resident size against the pod's limit. Of the rows with TLS, those of "a full pod" remain.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

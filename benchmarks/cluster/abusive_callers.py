@@ -6,8 +6,6 @@ They speak HTTP/2 by hand where no client would do such a thing. See `benchmarks
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The callers of `abusive_callers` that use the Redis port."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -28,8 +28,6 @@ also has stubs-routed, and the real grpc-go: with default windows, static ones, 
 Idle systems disturb the generator, so with many nodes, measure the p99 of ours in a run of their own.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

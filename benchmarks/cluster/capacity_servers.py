@@ -1,7 +1,5 @@
 """What the capacity benchmark compares stubs with, besides Valkey."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

@@ -13,8 +13,6 @@ hold the same entries. A row is a size of random values, or "json": records of c
 compress. All entries have a time to live. It fails if a node has exceeded its pod's limit.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -12,8 +12,6 @@ they have to find: a write is lost when it was acknowledged and a later read fin
 service are the tenths of seconds in which some request failed, or none succeeded.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

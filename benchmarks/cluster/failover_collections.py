@@ -1,7 +1,5 @@
 """Lists, sorted sets and hashes that are written to while nodes are killed."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import Protocol
 

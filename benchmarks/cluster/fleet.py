@@ -11,8 +11,6 @@ Without a name: all. Nodes have TLS and rights unless --plain is given.
 `fleet members` simulates up to 200 nodes instead, and has a --help of its own.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

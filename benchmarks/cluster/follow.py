@@ -7,8 +7,6 @@ of the node hears of the invalidation. Then one transaction updates all rows. Th
 entries without tags, because the cost of a tag grows with their number.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import time

@@ -1,7 +1,5 @@
 """The rows of `abuse` in which connections or small requests could take the memory of entries."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -37,8 +37,6 @@ The bytes are all those on loopback. If other programs use it, give the run its 
     unshare -rn sh -c 'ip link set lo up && python -m benchmarks moving --rows pause,back'
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

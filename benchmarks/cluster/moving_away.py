@@ -1,7 +1,5 @@
 """The rows of `moving` in which a node is away while a client changes and reads entries."""
 
-from __future__ import annotations
-
 import random
 import re
 import signal

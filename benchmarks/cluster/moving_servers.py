@@ -1,7 +1,5 @@
 """The servers of `moving`, which come and go, and what that costs them."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

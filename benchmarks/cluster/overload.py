@@ -4,8 +4,6 @@ A sender keeps to HTTP/2: it opens no more streams at a time than the node allow
 the deadline of a call counts as late, as with every gRPC client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, deque

@@ -11,8 +11,6 @@ The systems do not promise the same. Valkey has one replica for each primary, bu
 its miss (GET, then SET) takes no lease.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import tempfile

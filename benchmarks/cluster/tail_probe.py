@@ -4,8 +4,6 @@ A read lasts from its `send` to the kernel's timestamp on its reply. That leaves
 takes to wake up and to parse, and so it speaks both protocols itself.
 """
 
-from __future__ import annotations
-
 import gc
 import random
 import select

@@ -1,7 +1,5 @@
 """The servers that benchmarks.cluster.tail probes, filled with the same entries."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

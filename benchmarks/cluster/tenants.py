@@ -6,8 +6,6 @@ One thread writes and reads a tenant's entries at a steady rate. In every second
 remove tenants, and check the counts. Their entries are written again between the rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

@@ -7,8 +7,6 @@ empty, with a limit of the loads a second; warmed from the readers' access log; 
 The last two pass if the hit ratio is back at 99 % of before within ten seconds of all nodes being ready.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -7,8 +7,6 @@ time.monotonic at which queries came. Each query keeps a worker busy for 10 ms. 
 waits in a queue. When that is full, the origin breaks down, and refuses everything for DOWN_SECONDS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -12,8 +12,6 @@ reached, its read fails: an origin that dies at a tenth of the reads cannot stan
 All processes append to one access log, in the format `keys` of docs/operations/load-testing.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

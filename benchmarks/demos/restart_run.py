@@ -1,7 +1,5 @@
 """Kills all nodes of a cluster under load at once, and starts them again."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

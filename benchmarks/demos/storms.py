@@ -15,8 +15,6 @@ of that exceeds 0.1 s, or if a node has waited for a core for over 90 % of any s
 web servers. On a busy machine, lower `--at-once`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

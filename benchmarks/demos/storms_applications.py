@@ -1,7 +1,5 @@
 """The applications of benchmarks.demos.storms, as their users call them, and the simulated database."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The Django site of benchmarks.demos.storms. Each request opens a connection without timeouts."""
 
-from __future__ import annotations
-
 import functools
 
 from django.conf import settings

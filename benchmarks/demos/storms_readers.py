@@ -3,8 +3,6 @@
 Requests are due whether or not earlier ones have ended, and their deadlines count from then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

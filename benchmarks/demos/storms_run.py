@@ -1,7 +1,5 @@
 """Runs trials of benchmarks.demos.storms at the same time, each with its own application and database."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """The scenarios of benchmarks.demos.storms. Times are in seconds since the trouble began."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial

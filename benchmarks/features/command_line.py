@@ -6,8 +6,6 @@ file, or becomes the replica of another Valkey until it has all entries.
 
 # ruff: noqa: ARG005
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

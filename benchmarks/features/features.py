@@ -20,8 +20,6 @@ is the time for the large input divided by that for the small one, and ours is m
 server's CPU time leaves out its child processes, in which a node runs Lua and Valkey writes an RDB file.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Times a row in turns: on a node and a Valkey with its small input, and on two more with its large one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

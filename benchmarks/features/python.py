@@ -1,7 +1,5 @@
 """Makes the calls of the Python clients and of redis-py, and checks their results."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@ A row's calls serve both the blocking and the asyncio clients. The other interfa
 
 # ruff: noqa: ARG005
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from inspect import iscoroutine

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ARG005
 
-from __future__ import annotations
-
 import csv
 import subprocess
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 In the short functions of this folder, `c` is our client, `r` is redis-py, `k` is the key and `n` is the size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache
 from hashlib import sha1

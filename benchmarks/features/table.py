@@ -1,7 +1,5 @@
 """Prints, saves and loads the results."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from pathlib import Path

@@ -6,8 +6,6 @@ length of a key, the number of different keys, the number of calls, and the numb
 the seconds of the calls, and the sum of the `items` that they have read or changed.
 """
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Builds the Go programs that benchmarks use as load generators."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -6,8 +6,6 @@ prints what it saw as JSON: {"rate": keys a second, "p50": ms, "p99": ms, "p999"
 reads them from its input, a line for each load, and keeps its connections in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

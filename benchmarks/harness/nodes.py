@@ -1,7 +1,5 @@
 """Drives a ProcessCluster from asyncio for the failover benchmarks, and counts the entries handed off."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import signal

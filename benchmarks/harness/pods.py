@@ -1,7 +1,5 @@
 """The memory and the settings that a build's Helm chart gives to a pod with the production values."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

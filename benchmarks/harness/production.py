@@ -1,7 +1,5 @@
 """Our nodes and Valkey as people run them, their callers, and the CPU time that a call costs. Needs Linux."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Runs a part of a benchmark in a process of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

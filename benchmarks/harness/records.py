@@ -4,8 +4,6 @@ The packages of the group `benchmark` have the cities, airports and languages. T
 Debian's, as `apt-cache` has it after `apt-get update`.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import shutil

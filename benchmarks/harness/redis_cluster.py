@@ -4,8 +4,6 @@ Nothing is stored on disk, so a master that comes back before a replica has take
 replica then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -6,8 +6,6 @@ evict at random: four to six points more misses than it has to have. So the serv
 replay sets, and entries expire by it too, whether they are asked for or not.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import shutil

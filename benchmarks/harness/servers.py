@@ -1,7 +1,5 @@
 """Runs cacheservice, and the servers that it is compared with, as processes on this machine."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

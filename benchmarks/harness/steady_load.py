@@ -5,8 +5,6 @@ counts from when the operation was due. None is left out: what cannot start in t
 as late. The operations on one key follow each other, so that each read knows what it has to find.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Compares one call on several systems, in short turns, so that the machine's other work meets all alike."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Builds the TypeScript client, with the programs that benchmarks run on it."""
 
-from __future__ import annotations
-
 import subprocess
 
 from benchmarks.harness.go import ROOT

@@ -1,7 +1,5 @@
 """Access logs for the hit ratio benchmarks: recorded ones, and synthetic ones modelled on Twitter's."""
 
-from __future__ import annotations
-
 import os
 import random
 from array import array

@@ -12,8 +12,6 @@ With `--pod`, only our node is aged, in a control group and with the chart's pro
 `--set` changes. It fails if the node exceeds the pod's limit.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import socket

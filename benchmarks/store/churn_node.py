@@ -1,7 +1,5 @@
 """The command `cacheservice`, with a clock that a signal moves past the lifetime of tombstones."""
 
-from __future__ import annotations
-
 import signal
 import time
 

@@ -12,8 +12,6 @@ would cost Redis 4 to 6 points. So the replay sets its clock: a second per reque
 millisecond for `allkeys-lfu`, and the log's own time where there are times to live.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from argparse import ArgumentParser

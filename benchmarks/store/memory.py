@@ -10,8 +10,6 @@ divided by the number of entries.
 column `overhead`). `records` fills a node's shard with those of records.py, with and without compression.
 """
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

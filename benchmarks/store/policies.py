@@ -7,8 +7,6 @@ It wants the recorded logs of policy_logs.py in $TRACES_DIR, and leaves out thos
 the real store, with its segments; the others are the implementations of libCacheSim, each in one piece.
 """
 
-from __future__ import annotations
-
 import csv
 from argparse import ArgumentParser
 from collections.abc import Iterable, Iterator, Sequence

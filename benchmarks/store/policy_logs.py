@@ -17,8 +17,6 @@ The five logs of the comparison with Redis are its `cache2k/orm-busy`, `cache2k/
 and `adapt_size/request`, and `arc/OLTP` of moka-rs/cache-trace, converted to keys.
 """
 
-from __future__ import annotations
-
 import gzip
 import lzma
 from collections.abc import Callable, Iterator

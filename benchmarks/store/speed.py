@@ -7,8 +7,6 @@ interpreter specialises code for the one type that it sees there. One works at a
 candidates are interleaved, and the median is printed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Sequence

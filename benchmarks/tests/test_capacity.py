@@ -1,7 +1,5 @@
 """Which turns the capacity benchmark takes, and which it compares."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.cluster.capacity import Turn, print_goals, sides_of

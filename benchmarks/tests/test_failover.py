@@ -1,7 +1,5 @@
 """The failover benchmark's check of collections."""
 
-from __future__ import annotations
-
 from benchmarks.cluster.failover_collections import OurCollections
 from cacheservice import Client
 from cacheservice.testing import LocalCluster

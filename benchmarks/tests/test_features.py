@@ -1,7 +1,5 @@
 """The benchmark `features` leaves out no method, notices calls that do no work, and ranks its rows."""
 
-from __future__ import annotations
-
 import inspect
 
 import pytest

@@ -1,7 +1,5 @@
 """The demonstration of a restart of all nodes, made small: users have their values, the origin survives."""
 
-from __future__ import annotations
-
 from itertools import accumulate, dropwhile
 from pathlib import Path
 from statistics import median

@@ -1,7 +1,5 @@
 """The benchmark of storms still runs."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

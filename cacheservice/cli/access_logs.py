@@ -1,7 +1,5 @@
 """Commands that read access logs: simulate and warm."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Commands that inspect and manage nodes: ping, members, ring, drain, forget and snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

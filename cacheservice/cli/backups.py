@@ -1,7 +1,5 @@
 """The commands backup and restore, which save a cluster's entries to a file and load them again."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

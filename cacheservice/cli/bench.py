@@ -1,7 +1,5 @@
 """bench: generates load on a running cluster, and measures throughput and latency."""
 
-from __future__ import annotations
-
 import importlib.util
 import math
 import sys

@@ -4,8 +4,6 @@ Such a command cannot end in order. A blocked write holds up the event loop that
 that is joined at exit, and Python's last flush blocks again.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

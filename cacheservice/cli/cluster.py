@@ -1,7 +1,5 @@
 """cluster: runs several nodes on this machine, to try it out."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

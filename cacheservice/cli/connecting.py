@@ -1,7 +1,5 @@
 """Connects commands to a cluster: the shared TLS flags, and requests to all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -4,8 +4,6 @@ That import is a quarter of such a command's time, and most values need no conve
 default. Typer still converts and checks all others, such as a number, a path or a choice.
 """
 
-from __future__ import annotations
-
 import inspect
 from functools import partial
 from types import UnionType

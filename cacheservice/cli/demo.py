@@ -1,7 +1,5 @@
 """demo: reads through the cache from a simulated slow database, to show what the cache saves."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from typing import Annotated

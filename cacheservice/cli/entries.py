@@ -1,7 +1,5 @@
 """Commands for entries: get, inspect, set, delete, touch, incr, invalidate, flush, scan and watch."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Tells whether a cluster has evicted the entries that an import, copy or restore has brought."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple, Self

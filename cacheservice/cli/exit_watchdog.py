@@ -3,8 +3,6 @@
 Both asyncio and the interpreter join executor threads at exit, and one in fsync(2) may never return.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -1,7 +1,5 @@
 """The command that invalidates entries from a database's log."""
 
-from __future__ import annotations
-
 import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

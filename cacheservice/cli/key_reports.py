@@ -1,7 +1,5 @@
 """The commands hotkeys and bigkeys, which list the most used and the largest keys of a cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Annotated, NamedTuple

@@ -1,7 +1,5 @@
 """Lets a full-screen command end when q is pressed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

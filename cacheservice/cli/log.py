@@ -1,7 +1,5 @@
 """A node's log: its text and JSON formats, and a stderr that never blocks the event loop."""
 
-from __future__ import annotations
-
 import atexit
 import io
 import json

@@ -1,7 +1,5 @@
 """What `stats` says about near caches."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Output and error handling of all commands."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

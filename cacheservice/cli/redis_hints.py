@@ -1,7 +1,5 @@
 """Hints for people who type what they know from redis-cli."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

@@ -1,7 +1,5 @@
 """The pages of a scan as the nodes send them. Making the client's `EntryInfo` takes longer than printing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """serve: runs a node or several workers. Its flags are generated from the settings in config.py."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """Loads a node's settings. A mistake is reported with its flag, variable or file, and with what is valid."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

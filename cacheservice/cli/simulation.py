@@ -1,7 +1,5 @@
 """Replays an access log against a store, in the log's time, and keeps the statistics that a node would."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The command stats, which reports the load and memory use of a cluster."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Annotated, Any, NamedTuple

@@ -1,7 +1,5 @@
 """status: says whether the cluster serves its keys, why not, and what to do."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Supervises child processes: restarts those that exit, and stops all of them together."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Prints tables. Separate from output.py, so that commands without tables start without importing rich."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any

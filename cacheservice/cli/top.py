@@ -1,7 +1,5 @@
 """The command top, which shows the load of a cluster, and updates it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence

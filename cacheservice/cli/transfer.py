@@ -1,7 +1,5 @@
 """Commands that bring entries into a cluster from another cache: import and copy."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

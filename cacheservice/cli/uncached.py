@@ -1,7 +1,5 @@
 """What `stats` says about calls that run without the cache."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Sums and formats the figures that stats and top share."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Values are never passed to a codec: unpickling one would run its writer's code.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """why: describes a key's entry, or tells when and why it went."""
 
-from __future__ import annotations
-
 from google.protobuf.json_format import MessageToDict
 
 from cacheservice.cli.connecting import open_client, with_tls_flags

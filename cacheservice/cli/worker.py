@@ -3,8 +3,6 @@
 If the parent exits, the worker shuts down gracefully, as after SIGTERM.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

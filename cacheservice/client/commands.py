@@ -6,8 +6,6 @@ so it runs the same coroutines without an event loop.
 A command that uses the codec awaits only `_perform` or `_command`, so that the codec runs in its caller.
 """
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence

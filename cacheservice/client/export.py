@@ -1,7 +1,5 @@
 """Exports of the cluster's entries, as batches of columns in the layout of Apache Arrow."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Sends the invalidations that must spare some keys only to nodes that can."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cacheservice.client.cluster.channel import NodeStubs

@@ -3,8 +3,6 @@
 It is an object of its own, because these methods are not for applications.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ ended, while reads and lock renewals go on. It also removes covered entries that
 meanwhile. Closing the client ends it, so a successor that relies on the removal must invalidate again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

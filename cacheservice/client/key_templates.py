@@ -5,8 +5,6 @@ belongs to the template with more literal text, and a call of the other runs wit
 clients/conformance/PROTOCOL.md has the rule for all languages.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A lock is an entry whose value is a random id of its holder. It is created if ab
 by version. After a write whose outcome is unknown, the id shows whether the entry is still the holder's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """How the fields of protobuf messages are spelled in keys, by `cached` and by the gRPC interceptors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

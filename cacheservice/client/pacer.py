@@ -1,7 +1,5 @@
 """Limits the rate of bulk work: warming, imports, copies, backups and restores."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Scans of the cluster's entries, which request a page at a time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Generic, Self

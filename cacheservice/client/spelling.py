@@ -4,8 +4,6 @@
 languages follow clients/conformance/vectors/keys.json.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

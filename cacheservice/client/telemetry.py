@@ -14,8 +14,6 @@ near cache have no span. The metrics are:
 - `cacheservice.client.operations.active`: calls in flight.
 """
 
-from __future__ import annotations
-
 from time import perf_counter
 from types import TracebackType
 from typing import Any, Final

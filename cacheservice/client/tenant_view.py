@@ -4,8 +4,6 @@ Everything behind it, such as batches, loads and near caches, sees only stored k
 when it is called, and passes on whatever the client returns: a coroutine, or the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@
 clients/conformance/PROTOCOL.md and vectors/tenants.json.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Subscriptions to pub/sub topics, with automatic reconnection and detection of lost messages."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

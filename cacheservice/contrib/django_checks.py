@@ -1,7 +1,5 @@
 """The system checks of Django's cache backend."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

@@ -7,8 +7,6 @@ Django also logs every status from 500 on as an error, which a filter prevents.
 The logger `django.request` gets a warning instead of an error, so Django sends no mail to ADMINS.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks the backend's OPTIONS, and says what to write instead of those of the Redis backends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import replace
 from inspect import signature

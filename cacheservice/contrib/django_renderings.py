@@ -4,8 +4,6 @@ Its cache middleware and its `cache` tag call `get`, then the view or the templa
 the tenant may be another one, or none.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from contextvars import ContextVar

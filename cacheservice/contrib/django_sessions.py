@@ -1,7 +1,5 @@
 """Recognizes the keys of Django's sessions, and checks the option that says whose they are."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Decides to which tenant each of a Django site's keys belongs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured

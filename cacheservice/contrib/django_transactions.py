@@ -1,7 +1,5 @@
 """Keeps Django's cache from running ahead of the calling thread's database transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import filterfalse

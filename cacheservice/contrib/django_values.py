@@ -1,7 +1,5 @@
 """Converts the values of Django's cache to bytes and back: counters, the serializer, and signatures."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle

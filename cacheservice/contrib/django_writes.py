@@ -1,7 +1,5 @@
 """The conditional writes of Django's backend, as work for a `SharedClient`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

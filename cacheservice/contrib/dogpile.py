@@ -1,7 +1,5 @@
 """Region backend for dogpile.cache. docs/guides/dogpile.md shows its settings beside those of Redis."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import math

@@ -4,8 +4,6 @@ It removes only what the failed call named or matched, and nothing that is retai
 cannot remove, it logs as an error.
 """
 
-from __future__ import annotations
-
 import logging
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Caches responses of FastAPI and Starlette applications. docs/guides/fastapi.md explains what is cached."""
 
-from __future__ import annotations
-
 from annotationlib import Format
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import cache, partial, wraps

@@ -1,7 +1,5 @@
 """Finds and deletes the keys that match a glob pattern. The nodes do the matching."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tells servers and job workers, which live to repeat a failed deletion, from scripts, which may not."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -5,8 +5,6 @@ tell that. For a missing key, a lease that expires at once serves: its token sti
 written, deleted or invalidated (driver.proto). A loaded value needs neither, because it has an age.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A *plain* pickle names only harmless types, and is stored as it is. Any other is
 the key and the pickle. `pickle.loads` ignores what follows a pickle, so older releases read both.
 """
 
-from __future__ import annotations
-
 import hmac
 import pickle
 from collections import OrderedDict

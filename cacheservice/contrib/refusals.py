@@ -1,7 +1,5 @@
 """Which errors a web server answers with status 503."""
 
-from __future__ import annotations
-
 from cacheservice.client.loading.single_flight import RETRY_AFTER_OF_COPY
 from cacheservice.errors import LoadFailed
 

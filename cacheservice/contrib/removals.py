@@ -1,7 +1,5 @@
 """Removes keys and tags with the application's own client. Servers repeat what fails; scripts are told."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -4,8 +4,6 @@ Their values may exist nowhere else, as those of sessions. A write of one that f
 never made up for by a deletion.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from cacheservice.client.cluster.placement import is_among

@@ -1,7 +1,5 @@
 """Says which change would raise the hit ratio, and by how much, from the causes of misses and the curves."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple

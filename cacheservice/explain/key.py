@@ -1,7 +1,5 @@
 """Puts an ExplainResponse into words."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cacheservice.errors import format_key

@@ -1,7 +1,5 @@
 """Sums up the nodes' concurrent loads, and suggests max_concurrent_loads."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from math import ceil

@@ -1,7 +1,5 @@
 """The misses, uncached calls and verified hits of each namespace, on all nodes together."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Says why calls ran without the cache, or stored nothing, and what to do about it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import nsmallest
 from typing import Final, NamedTuple

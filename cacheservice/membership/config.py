@@ -5,8 +5,6 @@ migrating virtual machine does. Each second less reports a death a second sooner
 deaths. Many deaths at once take longer, because a node cannot tell them from a fault of its own connection.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import ceil, log
 

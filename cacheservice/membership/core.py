@@ -18,8 +18,6 @@ DSN 2002, with the extensions of Dadgar, Phillips and Currey, "Lifeguard", 2017,
 is due. Time is monotonic milliseconds, and the source of randomness is an argument.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count

@@ -1,7 +1,5 @@
 """Failure detector: probes members directly, through helpers, and on behalf of others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random

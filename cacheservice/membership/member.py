@@ -1,7 +1,5 @@
 """A member's record, and the ordering of gossip updates about it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import IntEnum
 

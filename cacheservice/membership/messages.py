@@ -1,7 +1,5 @@
 """Messages between members, and the events and outputs of the membership state machine."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from cacheservice.membership.member import Member

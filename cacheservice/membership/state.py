@@ -1,7 +1,5 @@
 """A node's gossip state: merges member updates, tracks suspicions, and disseminates rumours."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from math import log

@@ -1,7 +1,5 @@
 """Table of all members that a node knows, including itself."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """A write as it travels from a primary to the other holders of its key."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Counters: values that are decimal int64 numbers, as Increment reads and writes them."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

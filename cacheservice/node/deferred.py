@@ -4,8 +4,6 @@ Most requests complete without waiting, and an asyncio task would cost more than
 request path therefore return either the result itself or a `Deferred`.
 """
 
-from __future__ import annotations
-
 from asyncio import Future
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Per-namespace policies for time to live, loading, replication, journaling and compression."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum

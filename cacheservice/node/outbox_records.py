@@ -1,7 +1,5 @@
 """Outbox records: what a region has to tell its peers. Each names a change, but contains no value."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from mypy_extensions import mypyc_attr

@@ -3,8 +3,6 @@
 The next term depends on these reports; see succession/succession.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ Time is counted in ticks of 1 / limit milliseconds. A token is then worth `perio
 arithmetic is exact at any rate.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

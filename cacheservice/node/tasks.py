@@ -1,7 +1,5 @@
 """Awaits deferred results. Separate from deferred.py, because files with coroutines are not compiled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any

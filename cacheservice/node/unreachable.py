@@ -1,7 +1,5 @@
 """The error of every call to another node. It is apart from `Transport`, for the layers below the cluster."""
 
-from __future__ import annotations
-
 
 class PeerUnreachable(Exception):
     """A peer did not respond. `maybe_executed`: it may have received and executed the request.

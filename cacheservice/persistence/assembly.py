@@ -7,8 +7,6 @@ snapshot has a list in three parts and an entry, and the journal has another ent
 The caller must pass the rows in the order of the files: parts to `add_parts`, and entries to `complete`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

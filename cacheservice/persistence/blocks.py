@@ -4,8 +4,6 @@ A row is a (text, bytes) pair: a key and its packed entry, a key and the version
 tombstone's pattern and its kind and version. This module is compiled, and has all per-row loops.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice, starmap

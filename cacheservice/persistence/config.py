@@ -1,7 +1,5 @@
 """Configuration of a node's snapshots and journals."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -13,8 +13,6 @@ does, which may be wrong. So among the owners of a journaled entry, those that k
 then the one that has deducted the least downtime.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A node deletes a snapshot or journal only if it holds a receipt for that file; s
 block, and must run in a worker thread.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Keeps two processes from using one data folder."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -50,8 +50,6 @@ earlier record or snapshot, the collection is left out. A file with a fence of a
 All functions block, and must run in a worker thread.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Generator, Iterable, Iterator
 from contextlib import closing, suppress

@@ -22,8 +22,6 @@ tombstones and a Bloom filter of keys, or says that all keys, or all but the `no
 If the file is truncated while it is mapped, or a copy-on-write volume fills up, the process gets SIGBUS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

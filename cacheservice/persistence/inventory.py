@@ -1,7 +1,5 @@
 """Decides which files of a data folder a node may read, and which it may delete."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -16,8 +16,6 @@ Two empty files mark what a journal lacks. `NUMBER.failed` makes a restart prefe
 its journal. The node then does not count as up to date.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

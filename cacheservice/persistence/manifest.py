@@ -11,8 +11,6 @@ digits, and the `Manifest` as JSON, with bytes in base64. What follows is paddin
 ignored. The first copy with a valid checksum counts.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import stat

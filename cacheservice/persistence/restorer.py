@@ -1,7 +1,5 @@
 """Reads a node's snapshot and journals at startup, and feeds them to the rules in recovery.py."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import struct

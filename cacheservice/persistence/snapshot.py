@@ -5,8 +5,6 @@ loses the entries that have moved. The periodic one is skipped if no entry has c
 this process wrote. Reads are no change, so after a crash the order of eviction is as old as that snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Worker thread helpers that keep file I/O, compression and page faults from delaying requests."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

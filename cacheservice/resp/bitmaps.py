@@ -1,7 +1,5 @@
 """Commands for the bits of a plain value. Bit 0 is the most significant one of the first byte."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.resp.database import Database

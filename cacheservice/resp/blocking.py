@@ -1,7 +1,5 @@
 """The blocking pops as they run on a primary, where they never wait: in MULTI, a script, or when woken."""
 
-from __future__ import annotations
-
 from math import ceil
 from typing import Final
 

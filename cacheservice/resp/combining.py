@@ -4,8 +4,6 @@ One that would read too many members is refused. The others work in pages, and g
 when the transaction's CPU time is used up.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE

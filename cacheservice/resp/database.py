@@ -4,8 +4,6 @@ Database 0 has the same keys as the gRPC API. Database N has those with the pref
 namespace "@dbN". A name in database 0 that begins with "@db" is escaped, to keep the databases apart.
 """
 
-from __future__ import annotations
-
 from random import Random
 from time import perf_counter, thread_time
 from typing import Final

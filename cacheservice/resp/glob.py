@@ -1,7 +1,5 @@
 """Redis's glob-style patterns, as in KEYS, MATCH and PSUBSCRIBE."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Commands for hashes, and for the expiry of their fields."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.keys import unescape

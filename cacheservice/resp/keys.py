@@ -1,7 +1,5 @@
 """Commands for keys of any type, and for their expiry."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Commands for lists."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.limits import MAX_ELEMENTS_AT_ONCE

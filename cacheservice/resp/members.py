@@ -1,7 +1,5 @@
 """Parsing, sampling and scanning, which the commands of several types of collection share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Keeps DELEX, DIGEST and the newer conditions of SET safe beside nodes of the previous release."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.resp.table import unsupported

@@ -4,8 +4,6 @@ A command returns one `Reply` for both versions, and `encode` gives it the shape
 The specification is at https://redis.io/docs/latest/develop/reference/protocol-spec/.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Sequence

@@ -5,8 +5,6 @@ a refusal unless it is listed here as Redis's own: a new limit is counted withou
 with Valkey fails if one of Redis's errors is missing.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

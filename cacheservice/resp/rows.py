@@ -6,8 +6,6 @@
 The copy is atomic, and a hundred times faster than the encoding.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from struct import Struct
 from typing import Final

@@ -1,7 +1,5 @@
 """EVAL on the primary of the script's keys. The transaction replicates the writes, not the script."""
 
-from __future__ import annotations
-
 import atexit
 import re
 from collections.abc import Iterator

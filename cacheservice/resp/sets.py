@@ -1,7 +1,5 @@
 """Commands for sets."""
 
-from __future__ import annotations
-
 from cacheservice.keys import unescape
 from cacheservice.node.collections.sets import SetView
 from cacheservice.resp.combining import COMBINES, Operand, difference, intersection, store, union

@@ -5,8 +5,6 @@ runs the others at once. Of a command that came alone it reports the progress, a
 other slices one by one, so that the node serves other clients in between.
 """
 
-from __future__ import annotations
-
 import marshal
 from struct import Struct
 from typing import Final

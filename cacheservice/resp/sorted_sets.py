@@ -1,7 +1,5 @@
 """Commands for sorted sets."""
 
-from __future__ import annotations
-
 import re
 from math import isinf, isnan
 from typing import Final

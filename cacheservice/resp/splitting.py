@@ -1,7 +1,5 @@
 """Splits commands whose keys have different hash tags, if they make sense without atomicity."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.node.shard.colocation import Colocation

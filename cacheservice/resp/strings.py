@@ -1,7 +1,5 @@
 """Commands for plain values and counters."""
 
-from __future__ import annotations
-
 import re
 from decimal import Context, Decimal
 from typing import Final

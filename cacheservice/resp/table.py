@@ -1,7 +1,5 @@
 """The table of the commands that work on keys, and helpers to parse their arguments."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias, TypeVar

@@ -1,7 +1,5 @@
 """Builds the node's `Transaction` from commands: a single one, a script, a MULTI, or a pipeline."""
 
-from __future__ import annotations
-
 import secrets
 from time import perf_counter, thread_time
 from typing import Final

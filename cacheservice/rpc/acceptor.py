@@ -1,7 +1,5 @@
 """Listens on a TCP port, and performs the TLS handshakes of new connections, between the other work."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """The interface for callers: connections to gRPC servers, stubs, and streams. It does not need grpcio."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What the ports of a node share: memory for connections, and the news of a stall."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -5,8 +5,6 @@ could be executed long after its caller gave up. A deadline cannot be delayed. T
 and the caller converts its own deadlines (Cristian, "Probabilistic Clock Synchronization", 1989).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

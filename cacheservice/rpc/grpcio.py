@@ -4,8 +4,6 @@ Every method is registered as taking a stream of raw bytes. So the caller is che
 and requests pass the same bounded parser as in the builtin server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

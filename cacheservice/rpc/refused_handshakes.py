@@ -1,7 +1,5 @@
 """Counts and logs the TLS handshakes that fail. Their callers reach nothing else that would show them."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 import time

@@ -10,8 +10,6 @@ A unary response is a message, a serialised message, or a list of the parts of o
 CacheServiceError. Any other exception is logged, and the caller gets INTERNAL without its text.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

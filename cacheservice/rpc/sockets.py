@@ -1,7 +1,5 @@
 """Writes to a transport's socket at once. uvloop would hold the data until the end of its iteration."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any, Final

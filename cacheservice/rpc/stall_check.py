@@ -4,8 +4,6 @@ grpcio's threads may pass a request on before they read the end of its connectio
 sockets. So this asks the kernel, for a short while after each stall. See `ConnectionPool.stalled`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from contextlib import suppress

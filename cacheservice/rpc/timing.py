@@ -1,7 +1,5 @@
 """Measures how long requests wait before they are read, and reports slow requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

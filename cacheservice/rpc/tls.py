@@ -8,8 +8,6 @@ Nodes that ask for certificates resume no TLS 1.3 sessions. A TLS 1.2 session la
 refused once the caller's certificate has expired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

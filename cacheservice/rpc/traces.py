@@ -1,7 +1,5 @@
 """Propagates W3C trace context from a call to the work that is done for it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Converts the settings of a process into the configuration of a node, its store, namespaces and callers."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Callable, Sequence

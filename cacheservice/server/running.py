@@ -1,7 +1,5 @@
 """Runs a node as the main task of a process, until a signal stops it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

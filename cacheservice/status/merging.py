@@ -3,8 +3,6 @@
 The reasons and actions are the nodes' own; see server/diagnostics/outages.py.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy

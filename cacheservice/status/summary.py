@@ -1,7 +1,5 @@
 """Sums up the status of a cluster in a few sentences: the page's banner, and `summary` of `status --json`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass
 from typing import Any, Final, Literal

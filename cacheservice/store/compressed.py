@@ -4,8 +4,6 @@ Each has its dictionary's number, its original size, and the blocks of a zstanda
 frame's header follows from the size, and is left out.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from struct import error as StructError  # noqa: N812
 from typing import Final

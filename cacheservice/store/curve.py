@@ -4,8 +4,6 @@
 thousand entries, that can be off by ten points or more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cacheservice.store.bounds import EXPIRATIONS_PER_STEP

@@ -4,8 +4,6 @@ A value of a few hundred bytes compresses poorly by itself. With a dictionary of
 values share, it shrinks to a half or a third.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from itertools import pairwise

@@ -10,8 +10,6 @@ A store may hold an entry with its value compressed (see dictionary.py); the met
 Functions that read only metadata take `bytes`; functions that need the original value take `Packed`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from enum import IntEnum
 from struct import Struct

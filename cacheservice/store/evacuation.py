@@ -1,7 +1,5 @@
 """Moves entries out of a stripe of the heap, so that its pages can be returned to the operating system."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

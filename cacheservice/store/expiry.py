@@ -1,7 +1,5 @@
 """Expiry index: finds the entries of a segment that are due for removal."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from librt.strings import read_i64_be

@@ -1,7 +1,5 @@
 """Ghost queue: remembers recently evicted keys, at some ten bytes per key."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from librt.vecs import vec

@@ -1,7 +1,5 @@
 """An entry whose contents are too large to be copied with each write. mypyc cannot subclass `bytes`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

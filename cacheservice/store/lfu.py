@@ -3,8 +3,6 @@
 The counts age by halving, as in TinyLFU (Einziger, Friedman and Manes, ACM Transactions on Storage 2017).
 """
 
-from __future__ import annotations
-
 from typing import Final, Self
 
 from mypy_extensions import i64

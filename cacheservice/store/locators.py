@@ -5,8 +5,6 @@ entry's segment had, and the entry's fingerprint in the table. So making one tak
 of them also match another entry.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from librt.vecs import append, vec

@@ -1,7 +1,5 @@
 """Marks: remember which entries a job has yet to visit, in a byte for each and without their keys."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from librt.vecs import extend, vec

@@ -1,7 +1,5 @@
 """Counts the memory of some of a store's entries."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The seam for a feature that follows the removals that a store decides on itself."""
 
-from __future__ import annotations
-
 
 class StoreObserver:
     """Does nothing; a feature overrides the methods. They must neither raise nor use the store."""

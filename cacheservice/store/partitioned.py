@@ -1,7 +1,5 @@
 """A store in which some namespaces have a partition of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 

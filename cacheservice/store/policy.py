@@ -1,7 +1,5 @@
 """The eviction policy interface, the queues that policies are built from, and FIFO, LRU and CLOCK."""
 
-from __future__ import annotations
-
 from typing import Final, Self
 
 from librt.vecs import extend, vec

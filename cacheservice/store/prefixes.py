@@ -1,7 +1,5 @@
 """Matches a key against many prefixes at once, so that they can share one walk through the store."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Base class of the data objects that are created for every request."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from mypy_extensions import mypyc_attr

@@ -5,8 +5,6 @@ an entry's size or load time: that gains a few points, at the price of slower re
 Expensive values get a namespace with a share instead.
 """
 
-from __future__ import annotations
-
 from typing import Final, Self
 
 from mypy_extensions import i64

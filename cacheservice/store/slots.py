@@ -4,8 +4,6 @@ The table, the eviction policy and the expiry index each keep their per-entry st
 integers, indexed by slot. That takes a few bytes where an object or a dict item takes fifty.
 """
 
-from __future__ import annotations
-
 from typing import Final, TypeAlias
 
 PAGE_SHIFT: Final = 3

@@ -1,7 +1,5 @@
 """Operation counters of a store, and the sample of its entries from which other figures are estimated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final

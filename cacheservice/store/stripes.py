@@ -10,8 +10,6 @@ stripe (5 bits). For stripe 0, the place is the range's start. Otherwise it is t
 tells the width: the lowest set bit of the middle is half of it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from mypy_extensions import i64

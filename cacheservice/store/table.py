@@ -6,8 +6,6 @@ hash chains and the links of the eviction policy are arrays of 16-bit numbers. A
 removed data is freed at once.
 """
 
-from __future__ import annotations
-
 import ctypes
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tells that a store has no entry with a tag, without a look-up in each of its thousands of segments."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from mypy_extensions import i64

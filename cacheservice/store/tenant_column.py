@@ -1,7 +1,5 @@
 """Finds the entries of a tenant in a table without reading their keys, for two bytes a slot."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from librt.vecs import extend, vec

@@ -10,8 +10,6 @@ limit is known by its value. A lock has a mark, which is packed in a field that 
 entries go first in snapshots and handoffs, and a full node evicts cached entries to accept them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

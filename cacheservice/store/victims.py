@@ -1,7 +1,5 @@
 """Chooses the segment to evict from, so that the orders of all segments add up to one order of the store."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.store.segment import Segment

@@ -1,7 +1,5 @@
 """Attributes the latency of a call to its causes: queueing, loads, other nodes and the disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 from types import TracebackType

@@ -6,8 +6,6 @@ It has no entry point on purpose: pytest would load it, and rewrite the assertio
 every project that merely uses the client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """`cacheservice follow` as a process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import suppress

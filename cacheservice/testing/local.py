@@ -1,7 +1,5 @@
 """A cluster whose nodes run in the test's own process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from concurrent.futures import Future

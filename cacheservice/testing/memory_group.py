@@ -1,7 +1,5 @@
 """Limits the memory of a process as a container does: by a control group, of version 1 or 2."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A real MySQL or MariaDB server in a temporary folder, for tests and benchmarks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A real PostgreSQL server in a temporary folder, and its standbys, for tests and benchmarks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

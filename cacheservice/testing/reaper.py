@@ -1,7 +1,5 @@
 """Ends the processes of a test when the test's own process ends, even by SIGKILL."""
 
-from __future__ import annotations
-
 import os
 from functools import cache
 

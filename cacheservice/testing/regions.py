@@ -1,7 +1,5 @@
 """Several clusters as regions, with links that have a delay and can be cut."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress

@@ -1,7 +1,5 @@
 """A TCP proxy that injects faults, for this project's tests and benchmarks. Not part of the public API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Backs up the entries of a cluster to one file, and restores them into a cluster of any size."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Turns an entry that a scan has listed into the write that stores it again, for backups and imports."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Final
 

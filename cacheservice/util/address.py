@@ -1,7 +1,5 @@
 """Addresses of the form HOST:PORT, and gRPC targets."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 

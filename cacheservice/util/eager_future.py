@@ -4,8 +4,6 @@ A write waits for its replica, and the node that has forwarded it waits for the 
 each such step costs a future, a handle for each callback, and a turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import Context, copy_context

@@ -4,8 +4,6 @@ Each `raise` adds frames to the traceback of the exception object, and handlers 
 object that many callers raise would collect the frames, and so the local variables, of all of them.
 """
 
-from __future__ import annotations
-
 import copy
 from contextlib import suppress
 from types import BuiltinFunctionType, MemberDescriptorType

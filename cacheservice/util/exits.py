@@ -1,7 +1,5 @@
 """Callbacks for the end of the process. The children of Celery and multiprocessing skip those of `atexit`."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

@@ -1,7 +1,5 @@
 """Files that are private and durable, and files that are read again when they change."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from io import FileIO

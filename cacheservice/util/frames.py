@@ -1,7 +1,5 @@
 """Looks up the stack, for what a framework does not pass to the code that it calls."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Waiting for futures whose failure is an ordinary outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TypeVar
 

@@ -4,8 +4,6 @@ gevent replaces `threading.Thread` by greenlets. An event loop in a greenlet wou
 so it gets a real thread.
 """
 
-from __future__ import annotations
-
 import select
 import sys
 from collections.abc import Callable

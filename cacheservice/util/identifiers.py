@@ -1,7 +1,5 @@
 """Tells a name that a programmer has chosen from what identifies a user or a session."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

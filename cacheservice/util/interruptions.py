@@ -3,8 +3,6 @@
 Time limits, such as Celery's, are ordinary exceptions of any class. Only the traceback shows their origin.
 """
 
-from __future__ import annotations
-
 import inspect
 import signal
 from itertools import pairwise

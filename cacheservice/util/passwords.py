@@ -1,7 +1,5 @@
 """The passwords of the Redis port, from a file that may change."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

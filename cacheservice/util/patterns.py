@@ -3,8 +3,6 @@
 Keys may contain any character, so none of these is an error.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

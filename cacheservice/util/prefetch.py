@@ -1,7 +1,5 @@
 """Lets an asynchronous generator run one item ahead of its consumer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Converts another process's timestamps to this process's clock, without assuming that the clocks agree."""
 
-from __future__ import annotations
-
 MAX_DRIFT = 0.0002
 """Maximum difference between the rates of the two clocks: 200 parts per million."""
 MAX_ROUND_TRIP_MS = 500

@@ -43,8 +43,6 @@ A read can still wait for the following.
   applying a batch from another region.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Separate from server/config.py, so that commands other than `serve` need not import pydantic.
 """
 
-from __future__ import annotations
-
 ENV_PREFIX = "CACHESERVICE_"
 
 

@@ -1,7 +1,5 @@
 """What the event loop does not tell about a socket, or set for it."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Divides loops over many keys into steps of the scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, Generic, Self, TypeVar

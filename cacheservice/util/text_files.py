@@ -1,7 +1,5 @@
 """Turns the bytes of a file that a person has saved into text."""
 
-from __future__ import annotations
-
 from typing import Final
 
 ENCODING: Final = "utf-8-sig"

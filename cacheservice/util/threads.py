@@ -1,7 +1,5 @@
 """Starts threads where Python may refuse them."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

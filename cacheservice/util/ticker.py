@@ -10,8 +10,6 @@ nor the term have changed for a second, it rests. It then has a round only at ea
 entries expire. The first change ends the rest within 100 ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

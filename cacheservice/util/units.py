@@ -1,7 +1,5 @@
 """Durations and sizes as people write them in flags and settings."""
 
-from __future__ import annotations
-
 import re
 
 A_DURATION = "a number of seconds or a duration such as 500ms, 5m, 1h30m or 7d"

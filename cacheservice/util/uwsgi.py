@@ -3,8 +3,6 @@
 A worker can hang at its start if another thread was waiting for the interpreter's lock during the fork.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -22,8 +22,6 @@ For stubs, wire/flat.py also reads a `Get` that has only a key, and a `Set` that
 loaded value takes that way within a flat message too, so that a miss and its load need no protobuf.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias
 

@@ -10,8 +10,6 @@ of a large result also revokes the id `acknowledgement(request_id)`, which no po
 One random id in 64 has the mark too. Its result is then only kept for longer.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 LARGE_RESULT_BYTES: Final = 16 << 10

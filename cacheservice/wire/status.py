@@ -3,8 +3,6 @@
 Also explains failed attempts to connect.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

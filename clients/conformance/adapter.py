@@ -1,7 +1,5 @@
 """The runner's side of the adapter protocol in README.md."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

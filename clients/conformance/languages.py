@@ -1,7 +1,5 @@
 """Builds the adapters of this repository's clients."""
 
-from __future__ import annotations
-
 import fcntl
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The scenarios that a partial client, such as Java's, leaves out. README.md sums them up."""
 
-from __future__ import annotations
-
 import pytest
 
 LEFT_OUT = {

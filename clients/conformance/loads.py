@@ -1,7 +1,5 @@
 """The steps of the scenarios in which loads compete for permits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count

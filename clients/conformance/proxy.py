@@ -1,7 +1,5 @@
 """A TCP proxy that intercepts chosen requests, so that a scenario can delay them or lose their responses."""
 
-from __future__ import annotations
-
 import asyncio
 from asyncio import StreamReader, StreamWriter
 from collections.abc import AsyncIterator, Awaitable, Iterator

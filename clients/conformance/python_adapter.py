@@ -1,7 +1,5 @@
 """The adapter of the Python client. README.md describes its protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

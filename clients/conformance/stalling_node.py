@@ -3,8 +3,6 @@
 It deletes the file, so only the first coordinator stops, before any other node has the range tombstone.
 """
 
-from __future__ import annotations
-
 import signal
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the runner asks of the nodes itself, past the client under test."""
 
-from __future__ import annotations
-
 from cacheservice import Client
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.v1 import explain_pb2

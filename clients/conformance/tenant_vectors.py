@@ -1,7 +1,5 @@
 """The contents of vectors/tenants.json."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 An integration holds no lease meanwhile, but the version of the key's entry, or of a placeholder.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from clients.conformance.adapter import Adapter

@@ -1,7 +1,5 @@
 """A loaded value for which nobody has set a time to live gets about a day."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

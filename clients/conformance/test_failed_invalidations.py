@@ -1,7 +1,5 @@
 """Scenarios in which a client must repeat a failed invalidation before later writes, or must not."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """A scenario in which the release of a lock fails."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Scenarios with lost responses, delayed requests and failing nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Iterator

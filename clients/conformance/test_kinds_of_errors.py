@@ -1,7 +1,5 @@
 """An old value answers an outage, and no other error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Scenarios of read-through loading on a healthy cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import product

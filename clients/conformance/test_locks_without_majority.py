@@ -1,7 +1,5 @@
 """A scenario in which a node may be the minority of a partition."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Scenarios of the near cache. The namespaces `exact` and `other` have `near_cache = true`."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import signal

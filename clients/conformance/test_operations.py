@@ -1,7 +1,5 @@
 """Scenarios on a healthy cluster: operations, values and locks."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -3,8 +3,6 @@
 The scenarios that need time play in all languages at once, each with origins of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections import defaultdict

@@ -3,8 +3,6 @@
 No client lets a test set its clock, so the scenarios that need time play in all languages at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack

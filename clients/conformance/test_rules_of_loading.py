@@ -1,7 +1,5 @@
 """The rules in docs/design/loading.md, for callers in one process and in two."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

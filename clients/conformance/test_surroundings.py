@@ -1,7 +1,5 @@
 """Scenarios with what surrounds a client: its environment, its process, and servers that hang or refuse."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Scenarios of clients with tenants. Keys and tags under `plan:` are shared."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator

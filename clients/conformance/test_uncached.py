@@ -1,7 +1,5 @@
 """A client reports each call that runs without the cache, or stores nothing, to the key's primary."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import Counter

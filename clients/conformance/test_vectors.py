@@ -1,7 +1,5 @@
 """The committed vectors agree with the Python client."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.client.loading.sql_states import kind_of_state

@@ -1,7 +1,5 @@
 """Scenarios of the verification of hits, on a cluster that verifies all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import zlib

@@ -1,7 +1,5 @@
 """Generates the files in vectors/ from the Python client."""
 
-from __future__ import annotations
-
 import json
 from math import inf
 from pathlib import Path

@@ -4,8 +4,6 @@ MYPYC_OPT_LEVEL=0 turns the C compiler's optimisations off, which take more than
 The build is not profile-guided. That would make a node 6 to 13 % faster, but no two builds alike.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import sys

@@ -1,7 +1,5 @@
 """MkDocs hook that generates the reference pages from docstrings, proto files and the command line."""
 
-from __future__ import annotations
-
 import html
 import re
 import subprocess

@@ -4,8 +4,6 @@ Each linked file is published under repository/: Markdown as a page, a folder as
 source code as plain text. So the site needs no Git server, and always shows the code that it describes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """The subcommands of `cacheservice`, by name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import typer

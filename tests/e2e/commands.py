@@ -1,7 +1,5 @@
 """Runs the command `cacheservice`, and Python scripts, in child processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """A DNS server for names whose addresses change."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import threading

@@ -4,8 +4,6 @@ Some steps take microseconds, so a signal from outside would hit them only by lu
 use of files instead, through Python's audit events.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A rolling update of pods whose memory is full, and what it costs those who read by Zipf's law."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

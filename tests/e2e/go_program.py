@@ -1,7 +1,5 @@
 """Builds a Go program, with stubs as a Go user generates them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Calls a cluster with a real grpcurl, which knows nothing but what reflection tells it."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Runs `cacheservice` with short timeouts, and an fsync that never returns after SIGUSR1."""
 
-from __future__ import annotations
-
 import signal
 from threading import Event
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Builds clients/java, and the programs among its tests."""
 
-from __future__ import annotations
-
 import fcntl
 import subprocess
 from functools import cache

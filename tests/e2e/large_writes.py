@@ -1,7 +1,5 @@
 """Sends many large writes at once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

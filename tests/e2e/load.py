@@ -1,7 +1,5 @@
 """Fills a cluster of processes, and keeps it under a checked load while nodes come and go."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -5,8 +5,6 @@ empty line. It prints a line once it is connected, and for each key, as one line
 were given which value, or which error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

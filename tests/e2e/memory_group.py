@@ -1,7 +1,5 @@
 """Skips tests that need control groups where there are none."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Needs root, iproute2 and nftables. The addresses are those of the test alone.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """Where values come from in tests of several processes: who connects by TCP is sent the value."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

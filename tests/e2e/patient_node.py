@@ -1,7 +1,5 @@
 """Runs `cacheservice` for a `patient_cluster`, with longer values for timeouts that have no setting."""
 
-from __future__ import annotations
-
 import os
 import sys
 from unittest.mock import patch

@@ -5,8 +5,6 @@ have. It finds the others by DNS, and starts, stops and is replaced by the rules
 pods merely wait, before they are stopped and after they are ready, time passes faster.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

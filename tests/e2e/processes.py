@@ -1,7 +1,5 @@
 """Helpers for tests with a ProcessCluster: long timeouts, and a look into single nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path

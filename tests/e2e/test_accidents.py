@@ -1,7 +1,5 @@
 """A short run of `make accidents`. Durations depend on the machine, so only that command checks them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

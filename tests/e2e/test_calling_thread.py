@@ -1,7 +1,5 @@
 """A SyncClient works in its callers' threads, where exceptions and nested calls can come at any line."""
 
-from __future__ import annotations
-
 import gc
 import linecache
 import os

@@ -1,7 +1,5 @@
 """Which side of a partition each kind of client uses. Its only target is the node that is cut off."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Three real nodes: what a client sees while one of them is killed, hangs, stops or comes back."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Collections on processes that are killed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The same operations on a real redis-server. Both answer alike, except for what DIFFERENCES lists."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Short runs of `make faults`, and its model of linearizability."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The proto files, what is generated from them, and what docs/reference/grpc-api.md says of them."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

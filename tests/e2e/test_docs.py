@@ -1,7 +1,5 @@
 """What the documents show is what happens: samples run, and commands, files and links exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Real nodes that are drained, added, killed or started anew: nothing of it may be noticed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path

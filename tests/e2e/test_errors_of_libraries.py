@@ -1,7 +1,5 @@
 """The kinds of the errors that real libraries raise. Only the group `dev` has all of them."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Servers that fork workers: no thread of the client is alive then, and no work is lost when one ends."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The asyncio client works in a test that has stopped the event loop's clock, as freezegun does."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

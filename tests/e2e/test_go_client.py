@@ -1,7 +1,5 @@
 """The contract from another language: stubs as a Go user generates them, and a program that uses them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The client in clients/go: its own tests, its stubs and its samples. clients/conformance has the rest."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

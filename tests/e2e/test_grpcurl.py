@@ -3,8 +3,6 @@
 Calls for a key go through a node that does not own it, unless a test says otherwise.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.grpcurl import (

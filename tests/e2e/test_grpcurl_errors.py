@@ -1,7 +1,5 @@
 """What a caller with grpcurl is told about invalid requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

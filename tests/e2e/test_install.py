@@ -3,8 +3,6 @@
 Needs a package index, and micromamba for a Python version that is not on the PATH.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Invalidations on real nodes, while clients keep touching and editing the entries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The Java client's PrimaryRouter, as an application with a token. Certificates name no addresses."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Real nodes with a journal that all crash, or have small volumes. test_kills.py kills one at any moment."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Mapping

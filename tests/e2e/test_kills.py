@@ -3,8 +3,6 @@
 The node has a namespace for each mode of the journal, and named after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

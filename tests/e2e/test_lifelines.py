@@ -1,7 +1,5 @@
 """The kernel's FIN tells a survivor that the others have crashed, and have not gone on without it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A thousand callers in twenty processes that want one missing value: it is loaded once."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Workers of every kind lose no job when a node pauses for longer than all timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`make run` with a Python that it cannot use."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

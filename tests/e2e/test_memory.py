@@ -1,7 +1,5 @@
 """A node whose memory is wanted for requests as well as for entries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Near caches while nodes are killed or pause: nothing old is served for longer than the bound."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

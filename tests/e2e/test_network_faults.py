@@ -1,7 +1,5 @@
 """Real processes whose packets get lost, or that are paused."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The main path on the lowest versions that pyproject.toml allows. All other tests have recent ones."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

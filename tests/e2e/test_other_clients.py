@@ -1,7 +1,5 @@
 """Nodes have their own HTTP/2, so other implementations of it and of gRPC each make a call."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A cached function can be sent to another process in the ways in which the plain one can."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +9,6 @@ import pytest
 from tests.unit.contrib.conftest import node as node
 
 FUNCTIONS = """
-from __future__ import annotations
 import dataclasses, os, sys, threading, typing
 from cacheservice import Client, SyncClient
 

@@ -1,7 +1,5 @@
 """The guide's way to generate stubs for the callers of a cached service, who have none of our libraries."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """What went wrong on a real Kubernetes, played through with pods as processes."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients in processes with several event loops, with gevent, and with forks at awkward moments."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

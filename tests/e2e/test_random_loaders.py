@@ -1,7 +1,5 @@
 """Several clients whose loaders return, raise, hang, nest or are invalidated meanwhile, in any order."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

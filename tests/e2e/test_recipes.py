@@ -1,7 +1,5 @@
 """The recipes in clients/stubs, with the commands of their guide. `make recipes` runs them."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

@@ -1,7 +1,5 @@
 """Logs of real servers: of Redis by MONITOR, of memcached by its watchers."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections import Counter

@@ -1,7 +1,5 @@
 """Regions of real processes with unequal settings, Redis clients, and old files on their disks."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

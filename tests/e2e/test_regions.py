@@ -1,7 +1,5 @@
 """Regions of real processes, behind balancers and with delayed links."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The service configs in clients/ give plain stubs load balancing and failover."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

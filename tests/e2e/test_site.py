@@ -1,7 +1,5 @@
 """The documentation site in a browser, and its first page from an empty clone."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Real clusters whose processes all end at once, and are started again."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

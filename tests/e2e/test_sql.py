@@ -1,7 +1,5 @@
 """SQL and tables, on real nodes. test_docs.py runs the recipes for Polars, pandas and Dask."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Clients while Python shuts down, and among variables that are meant for others."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.testing import ProcessCluster

@@ -1,7 +1,5 @@
 """The client for threads against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import pickle

@@ -1,7 +1,5 @@
 """Three real nodes that talk nothing but TLS, and want certificates of all who call them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

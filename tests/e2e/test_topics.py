@@ -1,7 +1,5 @@
 """Topics of real processes: one is killed under load, and a shell publishes and subscribes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Clients in TypeScript and JavaScript, with the options of docs/reference/grpc-api.md for 64-bit fields."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

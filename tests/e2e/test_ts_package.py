@@ -1,7 +1,5 @@
 """The npm package in clients/typescript: its own tests, its stubs, and its documents' samples."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

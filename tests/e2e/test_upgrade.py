@@ -1,7 +1,5 @@
 """Updates of a cluster with data, from the baseline commit to the present build."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """One week of `make soak`, with timeouts that are long enough for a busy machine."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`serve --workers N`: processes that are members of their own, and their parent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

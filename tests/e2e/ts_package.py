@@ -1,7 +1,5 @@
 """Builds the npm package in clients/typescript, for its own tests and for the conformance tests."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Puts real nodes under faults, and prints a Markdown table. Exits with 1 if a promise is broken."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Finds operations that contradict each other. verdict.py decides whether a promise forbids them."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Server processes, each on a host of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

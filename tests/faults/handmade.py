@@ -1,7 +1,5 @@
 """Short notation for the histories in tests of the checkers."""
 
-from __future__ import annotations
-
 from tests.faults.history import Operation
 from tests.faults.scenarios import MINORITY_CLIENT
 

@@ -1,7 +1,5 @@
 """The record of a run: every call of a client, and every fault."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

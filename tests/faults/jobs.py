@@ -1,7 +1,5 @@
 """Executes each run in a process of its own, whose id selects the addresses of its hosts."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Redis Cluster for comparison: at least three masters, each with a replica on another host."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import shlex

@@ -1,7 +1,5 @@
 """Checks the files of a run, and presents the result."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs all workloads beside the fault of one scenario."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The faults, and the clusters that they hit."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping

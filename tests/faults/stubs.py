@@ -1,7 +1,5 @@
 """Generated stubs as callers: unary calls to any node, without retries."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from types import SimpleNamespace

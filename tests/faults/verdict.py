@@ -1,7 +1,5 @@
 """Decides which anomalies break a promise. README.md states the same rules in prose."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The calls that clients make during a run. A `client` is an index into the workload's clients."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

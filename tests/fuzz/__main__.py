@@ -4,8 +4,6 @@ Needs atheris. An input that breaks something is printed, and ends the run: add 
 test_targets.py.
 """
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

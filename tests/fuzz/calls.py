@@ -1,7 +1,5 @@
 """Unary calls must end alike whether they arrive in one read, and so begin without a stream, or in pieces."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

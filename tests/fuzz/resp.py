@@ -1,7 +1,5 @@
 """The parser of Redis commands stays within its bound, and does not depend on how its input is fragmented."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cacheservice.resp.protocol import Parser, ProtocolError, encode

@@ -1,7 +1,5 @@
 """Targets for code that takes a shortcut: it must come to the same result as the long way."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any

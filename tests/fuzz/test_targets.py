@@ -1,7 +1,5 @@
 """What the fuzzer starts from, and what it has found."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.fuzz.targets import TARGETS

@@ -1,7 +1,5 @@
 """Checks the models exhaustively, and checks that each of their rules is needed. See README.md."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A cluster of large nodes whose keys are rarely written, and what each key's value must be."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager

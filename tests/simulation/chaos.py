@@ -1,7 +1,5 @@
 """Random joins, drains and crashes of simulated nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

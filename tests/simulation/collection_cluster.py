@@ -1,7 +1,5 @@
 """Runs a scenario on a simulated cluster for the tests of collections."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A loop in virtual time in which each process has a core, and work takes as long as it really did."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What simulated nodes leave for their next start: snapshots, journals, and votes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import suppress

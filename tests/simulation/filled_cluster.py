@@ -1,7 +1,5 @@
 """A simulated cluster with keys to export or scan."""
 
-from __future__ import annotations
-
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces
 from cacheservice.node.operations import Set

@@ -4,8 +4,6 @@
 runs this file on earlier builds, so it asks with `getattr` for what they lack.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence

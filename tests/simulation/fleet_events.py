@@ -1,7 +1,5 @@
 """What happens to a `Fleet`, and what its callers notice. As a program, it prints each outcome as JSON."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

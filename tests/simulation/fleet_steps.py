@@ -1,7 +1,5 @@
 """The CPU time of single pieces of work that grow with the members. Each blocks an event loop."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Sequence
 from random import Random

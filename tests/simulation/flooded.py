@@ -1,7 +1,5 @@
 """A small simulated cluster, and pages that fill it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Keeps the memory of a simulated cluster full, and checks what must outlast that."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import replace

@@ -5,8 +5,6 @@ is `fingerprint`, over every event that any core was handed. After every step th
 are checked; who is falsely declared dead is counted, for there are faults that excuse it.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

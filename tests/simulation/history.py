@@ -1,7 +1,5 @@
 """Checks the histories of clients against the promises in docs/consistency.md. Times are in seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations

@@ -1,7 +1,5 @@
 """Near caches that follow the rules naively, and writers whose acknowledgements they must not miss."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextvars import Context

@@ -1,7 +1,5 @@
 """Journaled namespaces, and counters that notice a lost write."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces

@@ -1,7 +1,5 @@
 """A simulated database, and callers that load from it through the cache."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Coroutine

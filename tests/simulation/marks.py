@@ -1,7 +1,5 @@
 """Which simulations CI has no time for."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any

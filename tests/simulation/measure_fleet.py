@@ -17,8 +17,6 @@ and fail after --timeout seconds. A step is one callback, and a turn all that ar
 There is no TLS, no socket, no garbage collector, and hardly any load.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Clients that add numbers to collections. One that two nodes were said to have is to be there, and once."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Faults and ring changes for a simulated cluster. Each method returns when its fault has ended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from itertools import combinations, count, product

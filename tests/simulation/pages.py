@@ -1,7 +1,5 @@
 """Writes a fixed set of keys, and finds those that survived an invalidation."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Sends a Redis command to a simulated node."""
 
-from __future__ import annotations
-
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.operations import TransactionResult
 from cacheservice.resp.transaction import build

@@ -1,7 +1,5 @@
 """Fills, stops and restarts simulated clusters that have disks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

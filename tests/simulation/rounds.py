@@ -1,7 +1,5 @@
 """Rounds of changes of every kind, and the stops and pauses between them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress

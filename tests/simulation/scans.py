@@ -1,7 +1,5 @@
 """The servers' scans, over the simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Runs a scenario on a simulated cluster: calls, partitions and their healing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The consistency stories: rounds of faults under load, by kind and seed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """What a node says about its keys is what its clients get."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Waiters get each element once and in their order, whatever happens to the other nodes and to messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """A whole cluster under faults. A failing seed replays with `pytest -k 'test_name and seed'`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

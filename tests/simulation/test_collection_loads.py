@@ -1,7 +1,5 @@
 """Writes that find no collection, while somebody may be loading it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

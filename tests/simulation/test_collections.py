@@ -1,7 +1,5 @@
 """A collection of each kind is an entry like any other, whatever happens to the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

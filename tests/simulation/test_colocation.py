@@ -1,7 +1,5 @@
 """The setting `colocate` changes in rolling restarts and in a restart of all nodes, beside a model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

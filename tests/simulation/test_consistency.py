@@ -3,8 +3,6 @@
 `python -m tests.simulation.test_consistency KIND SEED` replays a story, and prints its trace and violations.
 """
 
-from __future__ import annotations
-
 import sys
 
 import pytest

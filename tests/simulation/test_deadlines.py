@@ -1,7 +1,5 @@
 """Only a node's own lateness counts against it, and not the haste of callers or the amount of their work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Rebalancing waits for a node that pauses or restarts, which then gets only what it has missed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager

@@ -1,7 +1,5 @@
 """A node that is told to stop waits for other nodes only if they may still take its entries."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -4,8 +4,6 @@ A failing seed replays with `pytest tests/simulation/test_elasticity.py -k 'KIND
 events is printed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

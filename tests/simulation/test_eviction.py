@@ -1,7 +1,5 @@
 """Pages flood full nodes. Jobs, locks, rate limits and keys in use stay, whichever node holds them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

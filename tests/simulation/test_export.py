@@ -1,7 +1,5 @@
 """An export has each entry exactly once while nodes come and go, or says that it has not."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """Keys with `journal = "write"` keep their promises when a disk fills up and its node then crashes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Gradual flushes in whole clusters whose clocks disagree."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Only an operator gives a disk up, and that loses no write which another disk has."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

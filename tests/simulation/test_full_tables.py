@@ -1,7 +1,5 @@
 """Tables that overflow may cost misses, but bring no old value back, and lose no entry that must be kept."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The one way back, however a node was given up: what it may offer, and how the wait is shown and ended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

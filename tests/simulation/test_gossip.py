@@ -1,7 +1,5 @@
 """Membership under faults, by the thousand. A failing seed replays with `pytest -k 'test_name and seed'`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

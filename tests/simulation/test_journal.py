@@ -1,7 +1,5 @@
 """Clusters that lose all nodes at once, again and again, and must not lose what they had acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from math import inf

@@ -1,7 +1,5 @@
 """One node's trouble stays its own: nodes recover one by one, and ring changes involve few keys and terms."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

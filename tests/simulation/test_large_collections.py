@@ -1,7 +1,5 @@
 """Large collections travel as deltas and parts, whatever happens to the nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Clusters that were all gone at once, and serve while they read their snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random

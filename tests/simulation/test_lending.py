@@ -1,7 +1,5 @@
 """Threads load through whole clusters, whose nodes lend each other the permits of one limit."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 from random import Random

@@ -3,8 +3,6 @@
 A failing seed replays with `pytest tests/simulation/test_loading.py -k SEED`; its events are printed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from random import Random

@@ -1,7 +1,5 @@
 """No lock has two holders, whichever way the network splits. scenarios/ has the single rules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A node that is given up in a pause brings back the entries that only it has, and no outdated one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

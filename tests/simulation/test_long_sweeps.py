@@ -1,7 +1,5 @@
 """Invalidations on nodes so large that a sweep outlasts every timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """A pop whose caller still waits is not lost, whichever node pauses and for however long."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Rolls, changed settings and scaling leave no copy that writes do not reach, and trust none either."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The cost of a failure grows linearly with the cluster. measure_fleet.py has the times."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from unittest.mock import patch

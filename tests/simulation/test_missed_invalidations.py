@@ -1,7 +1,5 @@
 """Invalidations while nodes are away or lost: who is sent them again, and that no removed value returns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Exact copies: none is old once a change is acknowledged, and writes wait only for their own."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

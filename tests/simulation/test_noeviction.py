@@ -1,7 +1,5 @@
 """Namespaces that never evict, while nodes come and go."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count

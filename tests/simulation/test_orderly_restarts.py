@@ -1,7 +1,5 @@
 """Nodes that stop in order return with all that they acknowledged, even if others have served meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Primaries and replicas evict differently. No copy outlives a deletion, whichever node takes over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Sequences of events that are too rare in the random stories of test_consistency.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A node gets in sync although writes, transactions and invalidations never pause."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import count

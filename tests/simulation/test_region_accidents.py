@@ -1,7 +1,5 @@
 """An accident in one region, under steady writes, does not empty another."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -4,8 +4,6 @@
 `python -m tests.simulation.test_regions KIND FIRST END` runs a range of seeds. With `all`, kinds take turns.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections import Counter

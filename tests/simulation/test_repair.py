@@ -1,7 +1,5 @@
 """A second fault strikes while the nodes are repairing the first one."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

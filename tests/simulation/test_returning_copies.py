@@ -1,7 +1,5 @@
 """Nodes bring back the last copies of entries, but none that the others have removed without finding it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

@@ -1,7 +1,5 @@
 """A scan has each entry once or names who is missing, keeps its deadline, and may be abandoned."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 from unittest.mock import AsyncMock

@@ -5,8 +5,6 @@ results in the files by those found. A key such as `page:n1,n2` stands for one w
 and `{n1,n2}` for such a hash tag.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

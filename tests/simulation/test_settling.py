@@ -1,7 +1,5 @@
 """Loads from a lagging database replica, in whole clusters whose clocks disagree."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """Nodes whose drains run out of time bring back the entries that they could not hand over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

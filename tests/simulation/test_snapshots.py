@@ -1,7 +1,5 @@
 """Clusters whose nodes are all gone at once, and come back from their snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import compress

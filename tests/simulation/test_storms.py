@@ -1,7 +1,5 @@
 """Many keys miss at once, in whole clusters in front of a database whose queries share one core."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from random import Random

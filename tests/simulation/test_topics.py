@@ -1,7 +1,5 @@
 """Topics of whole clusters: no message comes twice, and none is lost without a gap."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, suppress
 from itertools import count

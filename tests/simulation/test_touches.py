@@ -1,7 +1,5 @@
 """A touch replicates a time. The value follows, once, only to a replica that lacks the touched version."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

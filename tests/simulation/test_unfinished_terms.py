@@ -1,7 +1,5 @@
 """A term that only some of its participants have accepted or saved must not cost journaled writes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

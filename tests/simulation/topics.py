@@ -1,7 +1,5 @@
 """Topics on simulated nodes; publishers and subscribers that write down what they see."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """An asyncio event loop whose time passes only when nothing is left to do."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections import deque

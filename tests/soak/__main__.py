@@ -1,7 +1,5 @@
 """Repeats an operator's week, and prints what the applications' users saw. Exits with 1 after any fault."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Runs the Wagtail site under gunicorn, and its Celery worker, with the DNS and the Secret of a pod."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -3,8 +3,6 @@
 This adds what that lacks: the Service, the Secrets, and cert-manager. Each follows the rendered objects.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import socket

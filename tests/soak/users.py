@@ -3,8 +3,6 @@
 A user does one thing at a time, so no race of the application's own can explain a stale page or price.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """An operator's week, and what must be true after each of its steps."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A lone call costs as much as the code that it touches, so no layer may be added to its way unseen."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

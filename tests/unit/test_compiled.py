@@ -1,7 +1,5 @@
 """The choice of compiled files, and faults of the compiler."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import tomllib

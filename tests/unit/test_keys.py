@@ -1,7 +1,5 @@
 """The conversion between Redis's binary names and text."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from cacheservice.keys import RESERVED, escape, prefix_to_text, to_bytes, to_text, unescape

@@ -1,7 +1,5 @@
 """Shared helpers live in support modules, so that a test file can be changed or deleted on its own."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

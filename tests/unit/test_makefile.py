@@ -1,7 +1,5 @@
 """CI installs other groups than the README's first command does, and so never runs most recipes."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The rules of the three proto packages, by which a node can parse a public request as the driver's."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

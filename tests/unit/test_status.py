@@ -1,7 +1,5 @@
 """The status of a cluster, merged from those of its nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cacheservice.node.cluster.availability import Cause

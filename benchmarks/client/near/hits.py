@@ -1,7 +1,5 @@
 """One caller reads 500 keys of a namespace with near_cache = true, from Go and from Node.js."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What many processes that hold one key cost its writers, and the writers of other keys."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 import time

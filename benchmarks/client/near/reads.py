@@ -1,7 +1,5 @@
 """An application's reads of cached rows, from four processes that serve requests of five reads."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import time

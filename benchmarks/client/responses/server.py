@@ -1,7 +1,5 @@
 """The Python service of grpc_responses.py. It takes the flags of the Go service beside it."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

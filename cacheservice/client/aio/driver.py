@@ -1,7 +1,5 @@
 """Connects a Router to an asyncio event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Keeps a stream to a node open: reopens it whenever it ends, with exponential backoff."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Protocol

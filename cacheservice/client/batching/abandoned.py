@@ -5,8 +5,6 @@ write from being executed afterwards. It is sent only if a later write waits.
 Invalidations and messages have no request ids, so their attempts must get a response, or expire.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

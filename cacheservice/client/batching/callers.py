@@ -1,7 +1,5 @@
 """Delivers the results of a batch to the futures that its callers await."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from asyncio import InvalidStateError
 from collections.abc import Callable, Generator, Sequence

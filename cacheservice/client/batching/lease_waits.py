@@ -1,7 +1,5 @@
 """Awaits reads that may grant leases, and releases the leases if the caller is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

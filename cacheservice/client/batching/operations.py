@@ -3,8 +3,6 @@
 An operation travels alone (`flat_result`), in columns (`batch`), or in a list (`fill` and `result`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Any, Final

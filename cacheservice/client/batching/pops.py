@@ -1,7 +1,5 @@
 """The pops of lists, whose request ids acknowledge earlier results; see wire/pop_ids.py."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Gives unary writes a deadline on the node's own clock, so that they expire wherever they are delayed."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The nodes that a client can call, and the order in which it tries them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Which nodes hold a key, computed by the client from the cluster's members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import lru_cache
 

@@ -4,8 +4,6 @@ A topology that lacks a majority replaces a majority's only after a search has f
 While the client holds such a topology, it repeats the search.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Keeps the client's view of the cluster up to date."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence

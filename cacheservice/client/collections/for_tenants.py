@@ -1,7 +1,5 @@
 """The handle of a collection in a view with tenants."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

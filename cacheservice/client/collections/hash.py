@@ -1,7 +1,5 @@
 """Hashes: objects whose fields are read and written one by one, such as sessions and profiles."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, Unpack
 

@@ -1,7 +1,5 @@
 """Lists, for recent items and simple queues. A pop whose result reaches no caller is undone."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Read-through for collections: one caller loads the whole collection, and all others wait for it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fetches the recorded response to a pop that the client has given up with an unknown outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from copy import deepcopy

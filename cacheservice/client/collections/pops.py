@@ -1,7 +1,5 @@
 """Undoes the pops of lists whose elements reach no caller."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The requests of CollectionService, for the parts of a client that need no handle of a collection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Sets of unique members, such as followers or items that a user has seen."""
 
-from __future__ import annotations
-
 from collections import abc
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress

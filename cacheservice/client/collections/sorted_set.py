@@ -1,7 +1,5 @@
 """Sorted sets: members ordered by a numeric score, for feeds and leaderboards."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace

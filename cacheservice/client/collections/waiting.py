@@ -3,8 +3,6 @@
 The wait removes nothing, so it can be cancelled, and repeated on another node. An ordinary pop follows it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from time import monotonic
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds the requests that loading sends to nodes, so that the rest of the package needs no connection."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence

@@ -3,8 +3,6 @@
 Different arguments always give different keys.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import logging

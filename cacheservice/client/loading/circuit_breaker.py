@@ -1,7 +1,5 @@
 """Circuit breaker that keeps callers from waiting, one after the other, for nodes that do not respond."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

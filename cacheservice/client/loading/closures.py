@@ -8,8 +8,6 @@ Equal values have the same fingerprint in every process. An entry carries that o
 and serves no other (values/fingerprinted.py). Taking one runs no query.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """The `cached` decorator."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import types

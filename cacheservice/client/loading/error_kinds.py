@@ -4,8 +4,6 @@ Only an outage may be answered with an old value (docs/guides/caching-functions.
 is OTHER. The errors of libraries are recognized by their names and codes, without importing them.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Callable

@@ -5,8 +5,6 @@ only future that knows when that ends. Both go through the loop's `run_in_execut
 wrapped. Keeping the permit of every cancelled load instead would idle a database whose queries do stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor

@@ -1,7 +1,5 @@
 """Adapts read-through to asyncio: handles cancellation, background loads, and the closing of the client."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

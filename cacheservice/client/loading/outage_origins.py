@@ -1,7 +1,5 @@
 """A client's permits for its loads while no node responds. cacheservice/origin.py has the rule."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable
 from functools import cache, partial

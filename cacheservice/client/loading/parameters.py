@@ -3,8 +3,6 @@
 With `user_id: int`, both 42 and "42" become 42 in the key template "user:{user_id}".
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

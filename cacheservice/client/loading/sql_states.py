@@ -1,7 +1,5 @@
 """What the codes of databases mean. clients/conformance/vectors/errors.json holds all clients to it."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cacheservice.v1 import cache_pb2 as pb

@@ -1,7 +1,5 @@
 """Write-behind in a view with tenants: one queue, whose writer is called for one tenant at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any, Self

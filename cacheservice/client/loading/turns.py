@@ -4,8 +4,6 @@ A signal handler may end or re-enter a thread's call at any point. So leaving ca
 do it for another call.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 from math import inf

@@ -4,8 +4,6 @@ Callers in any thread only add the work to an `Upkeep`. The client's event loop 
 second until it has been idle for IDLE_SECONDS, so only the first load after a quiet time has to wake it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Compares a cached value with one that was loaded again. The key's primary decides whether it is stale."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

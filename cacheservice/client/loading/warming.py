@@ -1,7 +1,5 @@
 """Cache warming: preloads keys at a limited rate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any

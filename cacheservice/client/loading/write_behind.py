@@ -4,8 +4,6 @@ This is written as coroutines for both clients. Threads share a queue without a 
 could leave locked. So a value enters its next dict before it leaves the last, and readers look in that order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping

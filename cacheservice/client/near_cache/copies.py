@@ -1,7 +1,5 @@
 """The copies of a near cache, each of which is served only while its lease lasts."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Reads through the copies of a `Holder`. What they cannot serve takes the ordinary way."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 

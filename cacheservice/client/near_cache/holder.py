@@ -1,7 +1,5 @@
 """Decides which copies and leases a client asks for, and keeps its streams to the nodes open."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

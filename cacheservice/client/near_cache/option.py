@@ -1,7 +1,5 @@
 """The option of a client that configures its near cache."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """Decides which reads ask for a copy: those that are repeated, unless their copies have not paid."""
 
-from __future__ import annotations
-
 from typing import Final
 
 GENERATION: Final = 8_192

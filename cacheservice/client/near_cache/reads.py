@@ -1,7 +1,5 @@
 """What the commands ask of a near cache, and what both kinds have in common."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol

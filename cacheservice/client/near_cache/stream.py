@@ -1,7 +1,5 @@
 """A near cache's stream to one node: it asks for leases and copies, and applies the grants and recalls."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Column types: which decoded values fit them, and which type fits all values of a field."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Decodes a batch of stored values. Loops over rows are `map` over native functions, except for odd rows."""
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

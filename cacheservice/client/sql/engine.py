@@ -1,7 +1,5 @@
 """Runs queries on DuckDB, which reads tables as Arrow streams."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

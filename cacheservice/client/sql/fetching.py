@@ -1,7 +1,5 @@
 """Takes a query's rows out of DuckDB, and refuses the types whose values would change on the way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

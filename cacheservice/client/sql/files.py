@@ -3,8 +3,6 @@
 By default it takes the first 20,480, and rounds a later 19.99 if those had only integers.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePath
 from typing import Final

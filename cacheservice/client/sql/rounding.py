@@ -7,8 +7,6 @@ DuckDB serializes no plan that reads a stream or a file, so empty tables stand i
 as within a macro, only EXPLAIN is left, which has no types: then every such cast is refused.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """An export as a blocking iterator of Arrow batches, which an engine may read from any of its threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Generator, Sequence

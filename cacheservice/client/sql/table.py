@@ -1,7 +1,5 @@
 """Tables: the entries under a prefix as typed rows."""
 
-from __future__ import annotations
-
 import logging
 import reprlib
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Finds parts of a statement outside its strings and comments. Places are in bytes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from operator import attrgetter

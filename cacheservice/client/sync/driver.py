@@ -1,7 +1,5 @@
 """Connects a Router to sockets that a calling thread polls. Nothing happens between calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush

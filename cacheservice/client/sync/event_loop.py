@@ -1,7 +1,5 @@
 """The event loop of a SyncClient's background thread: uvloop if it is installed."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import socket

@@ -4,8 +4,6 @@ Threads do not exist in the child, and whatever they were doing is never finishe
 close their connections before the fork, and open them again when needed.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

@@ -4,8 +4,6 @@
 # mypy: disable-error-code="call-overload, no-any-return"
 """The blocking twins of the async commands and collections."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections import abc

@@ -1,7 +1,5 @@
 """Distributed locks for threads."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -36,8 +36,6 @@ An exception from a signal handler or a time limit has these effects, depending 
   traceback.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

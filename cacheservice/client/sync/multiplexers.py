@@ -1,7 +1,5 @@
 """Gives each call of a blocking client to its thread's multiplexer, also after a fork."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Only the search for a majority has a thread, because it waits for nodes that are probably down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import partial

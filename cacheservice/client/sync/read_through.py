@@ -1,7 +1,5 @@
 """What read-through needs in threads. Its coroutines block instead of suspending."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Subscriptions for threads."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Write-behind for threads. Callers write to the cache themselves; writer and verifier have a thread each."""
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

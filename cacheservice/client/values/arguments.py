@@ -3,8 +3,6 @@
 Parameters are `Any`, because compiled code would reject another type with a less helpful message.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Codecs, which convert values to bytes and back."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from typing import Any, Generic, Protocol, TypeVar

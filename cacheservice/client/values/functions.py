@@ -1,7 +1,5 @@
 """Calls the application's loaders and writers, and explains it if one is of the wrong kind."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from inspect import isawaitable

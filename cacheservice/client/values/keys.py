@@ -1,7 +1,5 @@
 """Checks of keys, made before anything is sent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Results of the client's methods. A miss or an unmet condition is a result, not an exception."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import Generic, NamedTuple

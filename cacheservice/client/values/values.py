@@ -1,7 +1,5 @@
 """Conversion between the application's values and the bytes in the cache: codec and compression."""
 
-from __future__ import annotations
-
 import logging
 import re
 import zlib

@@ -1,7 +1,5 @@
 """The conditions in a policy's `bypass`, such as "consistency=HIGHER_CONSISTENCY"."""
 
-from __future__ import annotations
-
 from functools import reduce
 from typing import Any
 

@@ -4,8 +4,6 @@ Runtimes order fields and map entries differently, even in their "deterministic"
 request is brought into a canonical order, which is still its wire format and therefore loses nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from operator import itemgetter

@@ -5,8 +5,6 @@ an old response may still replace a failure, and an invalidation must come first
 context that records what it would send.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

@@ -7,8 +7,6 @@ A call's headers can be sent only once, so an interceptor that sends its own aft
 ours.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 

@@ -1,7 +1,5 @@
 """The server interceptors: they wrap the handlers of methods with a policy, and send the replies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress

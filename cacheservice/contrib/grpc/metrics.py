@@ -1,7 +1,5 @@
 """The interceptors' metrics. They are recorded once the application has set up an OpenTelemetry SDK."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 from weakref import WeakSet

@@ -1,7 +1,5 @@
 """Finds and checks the policies of a service's methods, and tells which entries a call reads or removes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import combinations

@@ -4,8 +4,6 @@ Like the client's loading, which has all rules about who loads and who waits, th
 In a threaded server they block instead of suspending.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

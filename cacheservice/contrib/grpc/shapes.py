@@ -4,8 +4,6 @@ Without the mark, a field that a release has added would read as false or zero i
 clients/conformance/PROTOCOL.md defines it for all languages.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Any, Final
 

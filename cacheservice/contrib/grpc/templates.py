@@ -1,7 +1,5 @@
 """The templates of keys and tags in a policy, such as "product:{product.id}"."""
 
-from __future__ import annotations
-
 import re
 from functools import reduce
 from typing import Final

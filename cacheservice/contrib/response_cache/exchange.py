@@ -7,8 +7,6 @@ response is stored. `send_from_router` records that part before middleware chang
 it afterwards, when it is known whether middleware has marked the response as private.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -5,8 +5,6 @@ and inside all middleware, to record the response as the route has made it. A re
 bypasses the cache. Refused loads are answered in both places too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Mapping
 from contextvars import ContextVar
 from typing import Any, Final

@@ -10,8 +10,6 @@ taken out of its header and then not compared also counts as reading everything.
 The record can still miss a read, so cache keys do not depend on it. It extends the response's Vary header.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ The request's headers and addresses are part of the cache key unless the user ex
 observation can prove that an application does not read one. The only exception is CACHE_HEADERS.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Records which values an endpoint reads from `request.state`, so that a cache hit can compare them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """HTTP responses as they are cached, and the rules of HTTP for them (RFC 9110 and 9111)."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

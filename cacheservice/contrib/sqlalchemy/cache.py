@@ -1,7 +1,5 @@
 """The cached functions and the invalidations of sessions."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """ListPop with `wait_seconds`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """CacheService. Each method decodes a request, calls the gateway, and encodes the result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """CollectionService: sorted sets, hashes, lists and sets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cacheservice.driver.v1 import driver_pb2 as pb

@@ -1,7 +1,5 @@
 """The standard gRPC health service (grpc.health.v1), for probes and load balancers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

@@ -1,7 +1,5 @@
 """DriverService.Hold: the stream on which a near cache gets its leases, copies and recalls."""
 
-from __future__ import annotations
-
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import InvalidArgument
 from cacheservice.frontends.grpc.unary import caller_of

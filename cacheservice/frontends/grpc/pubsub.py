@@ -1,7 +1,5 @@
 """TopicService: publish and subscribe."""
 
-from __future__ import annotations
-
 from cacheservice.frontends.grpc.unary import caller_of
 from cacheservice.rpc.server import Context, PendingResponse, time_left_ms
 from cacheservice.server.codecs import topics as codec

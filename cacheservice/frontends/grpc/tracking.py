@@ -1,7 +1,5 @@
 """Reports on an Exchange stream when keys change that its caller has read for a near cache."""
 
-from __future__ import annotations
-
 from functools import lru_cache, partial
 
 from cacheservice.driver.v1 import driver_pb2 as pb

@@ -3,8 +3,6 @@
 The servicers inherit their methods on one key from here, because a module with coroutines is not compiled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeAlias

@@ -1,7 +1,5 @@
 """The endpoints of a node's HTTP port; docs/operations/monitoring.md describes them."""
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
 from importlib.resources import files

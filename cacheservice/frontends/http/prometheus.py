@@ -6,8 +6,6 @@ values then get the wrong names. Nor is the renderer of prometheus-client, which
 metric with many labels, and cannot pause.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from functools import lru_cache

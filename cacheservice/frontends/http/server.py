@@ -1,7 +1,5 @@
 """A small HTTP server for probes and Prometheus, on the event loop of the node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping

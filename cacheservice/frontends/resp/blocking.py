@@ -1,7 +1,5 @@
 """The blocking pops. The client waits here, and each key on which its turn has come gets an ordinary pop."""
 
-from __future__ import annotations
-
 import logging
 
 from cacheservice.errors import CacheServiceError, format_key

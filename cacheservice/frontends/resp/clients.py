@@ -6,8 +6,6 @@ which pile up if they arrive faster than they are replicated. So uploads wait on
 budget, and all but small commands are refused once they take all of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import SystemRandom
 from typing import Final

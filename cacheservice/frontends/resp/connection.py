@@ -10,8 +10,6 @@ that are closed by then, even if only for sending: their clients may have timed 
 needs Linux, and a close can go unnoticed behind a pipeline of more than about 100 KiB.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sized
 from contextlib import AbstractContextManager

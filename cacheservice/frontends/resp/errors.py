@@ -1,7 +1,5 @@
 """Converts exceptions to Redis's error replies, whose first word clients use as a code."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.errors import WITHHELD_KEY, CacheServiceError, Unauthenticated

@@ -1,7 +1,5 @@
 """Executes commands on keys outside a batch: atomically if the keys are together, or else in parts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The commands with which clients and tools ask about the server."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping

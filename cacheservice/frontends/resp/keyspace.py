@@ -1,7 +1,5 @@
 """The commands on a whole database, built on the cluster's scans and prefix invalidations."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Accepts the connections of the Redis port, and stops them gracefully."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

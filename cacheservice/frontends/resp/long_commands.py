@@ -4,8 +4,6 @@ It encodes long replies (resp/rows.py), runs the later slices of long commands (
 publishes the messages of scripts.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final, Protocol

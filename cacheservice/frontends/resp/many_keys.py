@@ -3,8 +3,6 @@
 After a failover, a DEL of more than 1,000 keys may report fewer than it has deleted.
 """
 
-from __future__ import annotations
-
 import marshal
 import zlib
 from collections.abc import Iterator

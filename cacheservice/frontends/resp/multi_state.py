@@ -1,7 +1,5 @@
 """The watched keys and queued commands of a connection."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from cacheservice.frontends.resp.oversized import are_unconditional, replaced_names

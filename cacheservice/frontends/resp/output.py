@@ -1,7 +1,5 @@
 """The output buffer of a connection."""
 
-from __future__ import annotations
-
 from asyncio import Transport
 from typing import Final
 

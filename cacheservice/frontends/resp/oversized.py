@@ -4,8 +4,6 @@ Cache libraries log such an error and go on, and their readers would keep gettin
 `Set`, the node does that itself. A transaction that is refused changes nothing, so a deletion follows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

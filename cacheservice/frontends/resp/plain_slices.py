@@ -1,7 +1,5 @@
 """Executes an MGET or MSET of more keys than a batch holds as several shorter ones, one after the other."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -8,8 +8,6 @@ The messages of one connection arrive in their order, across channels too. For t
 channel than the last waits until the subscribers' nodes have the earlier messages, or for a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """The commands that the front end handles itself. Those that run on a key's primary are in resp/table.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeAlias

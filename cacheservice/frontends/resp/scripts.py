@@ -6,8 +6,6 @@ In a script, KEYS and SCAN search all keys of the node unless the database has a
 time limit. They leave out the keys that the caller may not read, and their cursor holds only in scripts.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from cacheservice.frontends.resp.connection import Connection

@@ -1,7 +1,5 @@
 """The commands that set up and describe a connection."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

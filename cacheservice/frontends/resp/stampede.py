@@ -18,8 +18,6 @@ A miss that no SET follows looks like a slow load. It keeps its permit for lease
 load has been quick.
 """
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 from typing import Any

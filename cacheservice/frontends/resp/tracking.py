@@ -8,8 +8,6 @@ BCAST reports the expiry of a key that the connection has not read when a node r
 each node. It does not report the expiry of single fields of a hash.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ affects later ones, such as SELECT or FLUSHDB, ends a stage: the commands after 
 So does a DEL of more keys than a transaction can have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import repeat
 from typing import Final

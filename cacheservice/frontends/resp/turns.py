@@ -1,7 +1,5 @@
 """Lets the commands that run outside a window, such as EXEC, take turns with those of other connections."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -21,8 +21,6 @@ stores another node's changes, and again after any wait, in which the term may h
 when a node is late, and `reconsider` when the gossip view or its own `Progress` has changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable

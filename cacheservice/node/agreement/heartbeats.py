@@ -1,7 +1,5 @@
 """Pings the members in turn, which renews the read lease, and looks for reasons for a new term."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

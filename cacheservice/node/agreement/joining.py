@@ -18,8 +18,6 @@ new cluster. Strict namespaces may also begin anew if no remaining disk has been
 first had three failure domains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from cacheservice.node.cluster.configuration import Configuration

@@ -13,8 +13,6 @@ So `replication_timeout_seconds` must be raised if one zone is more than 150 ms 
 node forwards its requests, and is tried again after 10 s, then after 20 s, and so on up to 320 s.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Sends the agreement's messages, and keeps track of the nodes that do not respond to them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Protocol

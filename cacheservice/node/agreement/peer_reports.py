@@ -1,7 +1,5 @@
 """Keeps what the other nodes' statuses say about their memory, disks and settings."""
 
-from __future__ import annotations
-
 import logging
 
 from cacheservice.node.cluster.messages import Status

@@ -1,7 +1,5 @@
 """Polls the nodes, and proposes the next configuration. agreement.py describes the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace

@@ -10,8 +10,6 @@ Silent nodes of one failure domain are replaced after OVERDUE_MS at most. Nothin
 refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from cacheservice.node.cluster.configuration import Configuration

@@ -4,8 +4,6 @@ Proposers take turns by their ids, and each poll is followed by a pause that gro
 each of n nodes would poll all others after each event, with n² messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

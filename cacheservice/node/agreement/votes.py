@@ -1,7 +1,5 @@
 """Keeps a node's vote on its disk, so that a promise outlives the process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

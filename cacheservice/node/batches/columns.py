@@ -3,8 +3,6 @@
 Where `errors` has an element, by position from 0, the other columns contain zero values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeVar
 

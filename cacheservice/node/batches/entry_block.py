@@ -1,7 +1,5 @@
 """Entries in columns, as a handoff sends most of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import overload
 

@@ -1,7 +1,5 @@
 """Limits the size of a response: 10,000 keys may hold more than fits into a message, or into memory."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

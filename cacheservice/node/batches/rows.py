@@ -1,7 +1,5 @@
 """Binary encoding of (key, value) rows, used by snapshots, journals, replication and read statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from librt.strings import BytesWriter, read_i32_le, write_i32_le

@@ -1,7 +1,5 @@
 """Keeps the order in which waiters get the elements of the keys whose primary this node is."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """The callers that wait for an element at this node, and their tickets at the primaries of their keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Measures for how long nodes have been missing, and decides when they are no longer waited for."""
 
-from __future__ import annotations
-
 from cacheservice.clock import Clock
 from cacheservice.node.cluster.configuration import Configuration
 from cacheservice.node.cluster.messages import Status

@@ -1,7 +1,5 @@
 """Which keys a node serves, and its problems. server/diagnostics finds them, and puts them into words."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum

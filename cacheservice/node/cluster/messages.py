@@ -1,7 +1,5 @@
 """The messages by which nodes agree on a configuration, and report their state to each other."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """The nodes that gossip knows, the ring that they form, and the timeouts of requests to them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 

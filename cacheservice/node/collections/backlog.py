@@ -1,7 +1,5 @@
 """Keeps the latest deltas of large collections, so that a replica can catch up, or this node undo some."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final
 

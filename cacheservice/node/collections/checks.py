@@ -1,7 +1,5 @@
 """Validates encoded collections from untrusted sources."""
 
-from __future__ import annotations
-
 from array import array
 from math import isnan
 from operator import lt

@@ -4,8 +4,6 @@ A rank would skip members when others are removed, and a name does not fit into 
 node does not know begins the scan anew, which returns members twice but misses none.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from xxhash import xxh3_64_intdigest

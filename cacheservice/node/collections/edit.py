@@ -1,7 +1,5 @@
 """Edits of encoded collections. Unchanged bytes are referenced by offset, so replicas need only a delta."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias, TypeVar

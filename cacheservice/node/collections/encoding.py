@@ -9,8 +9,6 @@ The columns of the kind follow, one after the other. The encoding is canonical: 
 bytes, so that replicas can be compared.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Converts collections between their two forms: packed into the entry while small, and trees when large."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from typing import Final

@@ -10,8 +10,6 @@ A large one has each field as a key of the tree ROWS. Its value is 0 and the fie
 time and the field's value. The keys of the tree ORDER are the expiring fields, each after its time.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Mapping
 from itertools import repeat

@@ -31,8 +31,6 @@ the wrong order, is sent only those. One that is ahead of a new primary undoes t
 acknowledged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import Struct
 from struct import error as struct_error

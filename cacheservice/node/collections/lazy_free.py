@@ -1,7 +1,5 @@
 """Frees large collections in steps after they have left the store, like Redis's UNLINK."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.node.collections.large import Large, large_in

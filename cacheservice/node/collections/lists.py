@@ -3,8 +3,6 @@
 A small list has one column, `elements`: packed strings. A large one has them as the values of the tree ROWS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from mypy_extensions import mypyc_attr

@@ -1,7 +1,5 @@
 """Reads and writes numbers in native byte order. Compiled, this needs no objects, unlike `struct`."""
 
-from __future__ import annotations
-
 from sys import byteorder
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Divides a large collection into parts, for another node or a file, while it may keep changing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from cacheservice.node.collections.large import (

@@ -1,7 +1,5 @@
 """Splits and joins *pieces*: the packed collections in which clients export and upload a large one."""
 
-from __future__ import annotations
-
 from cacheservice.node.collections.encoding import HASH, LIST, SET, SORTED_SET, check_kind
 from cacheservice.node.collections.forms import to_large
 from cacheservice.node.collections.hashes import TIME_BYTES

@@ -4,8 +4,6 @@ A small set has one column, `members`: packed strings, ascending by their bytes.
 as the keys of the tree ROWS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import compress
 from random import Random

@@ -12,8 +12,6 @@ A large one has two trees. ROWS maps each member to its score, and the keys of O
 by its member. Scores are encoded so that their bytes sort like the numbers.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Mapping
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Large collections that arrive in parts. They take the store's memory, but are no entries until complete."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

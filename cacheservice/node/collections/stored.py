@@ -8,8 +8,6 @@ kept for ID_SECONDS even if the collection becomes empty. They are the applicati
 ids of uploads; `Write.request_id` is recorded in shard/completions.py instead.
 """
 
-from __future__ import annotations
-
 from random import Random
 from struct import Struct
 from typing import Final

@@ -7,8 +7,6 @@
 Ids mostly have the same length. Then there are no offsets to store, nor to compute at each write.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections.abc import Collection

@@ -11,8 +11,6 @@ the concatenation of its rows:
 Runs of rows have the same form in deltas, so they go from leaves to messages and files without conversion.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """Writes entries into column buffers, in the layout of Apache Arrow. driver.proto describes the columns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Final

@@ -1,7 +1,5 @@
 """Collects whole entries for a page of a scan. Unlike columns, these include stale and negative entries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

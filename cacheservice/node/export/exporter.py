@@ -5,8 +5,6 @@ first range reads its own parts of these, and removes them from the cursor. So n
 node continues. Indexes are only caches, which any node rebuilds from the cursor.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_right
 from collections import Counter, defaultdict, deque

@@ -4,8 +4,6 @@ The store's own order depends on a secret of the process, so no other node could
 is the same everywhere: its section (1 byte), its position in the ring (8 bytes, big-endian), and the key.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Where an export or a scan is within a large collection, which takes pages of its own."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

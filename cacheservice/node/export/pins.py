@@ -12,8 +12,6 @@ The caller calls `put` for each page, and `drop` after the last. It must expect 
 an idle pin expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final

@@ -5,8 +5,6 @@ follows as a section with a single arc. So a key's position, and with it its par
 not its namespace is colocated.
 """
 
-from __future__ import annotations
-
 from typing import Final
 from zlib import crc32
 

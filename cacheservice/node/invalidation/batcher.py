@@ -9,8 +9,6 @@ entries travels alone, so that no other waits for its sweep (`Sweeps.covers_few`
 callers go on alone. Each gets its own count of removed entries; an entry that several cover counts once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable

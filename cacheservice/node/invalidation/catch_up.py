@@ -13,8 +13,6 @@ ones it drops those with tags, and the others only if a lost prefix may have cov
 handoff compares its other entries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

@@ -17,8 +17,6 @@ The exceptions:
   its part before the first colon does: `product:7` needs no disk if journaled entries only have `user:1`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Says what emptying the cache removes: all keys but those of journaled, strict and noeviction namespaces."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cacheservice.errors import FailedPrecondition

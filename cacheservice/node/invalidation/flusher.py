@@ -6,8 +6,6 @@ and records a range tombstone at the end. Only volatile keys are covered. A flus
 for, as after a partition, spares all journaled and noeviction namespaces.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence

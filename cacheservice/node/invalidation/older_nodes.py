@@ -8,8 +8,6 @@ Such a node checks each write against every tenant's pattern, and refuses all fl
 - It takes those in its files for tags that no entry has; see tombstones/stored_form.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from heapq import nlargest
 

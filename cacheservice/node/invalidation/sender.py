@@ -8,8 +8,6 @@ Nothing is kept for a node that is no member: it fetches what it has missed; see
 receipts hold no range tombstones, only their serial numbers in this node's table.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

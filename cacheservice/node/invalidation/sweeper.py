@@ -10,8 +10,6 @@ Its count of removed entries is then too low, and the others count towards `max_
 are swept.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

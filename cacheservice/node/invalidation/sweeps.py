@@ -1,7 +1,5 @@
 """Operations on many keys of this node, in steps, so that other tasks can run in between."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Reports the keys that a sweep removes. It runs for each of them, and so is apart from the coroutines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import copy_context
 

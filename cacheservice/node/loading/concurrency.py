@@ -1,7 +1,5 @@
 """Records how many loads of an origin run at a time on this node, so that nobody has to guess a limit."""
 
-from __future__ import annotations
-
 from array import array
 from typing import Final
 

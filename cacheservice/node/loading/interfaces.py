@@ -1,7 +1,5 @@
 """What waiting needs of the layers above loading, which it must not import."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
 

@@ -1,7 +1,5 @@
 """Waits for values that other callers are loading, on whichever node a waiting caller is connected to."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -27,8 +27,6 @@ that such a write's load may have begun that long ago. If a settle window was op
 cached only until that ends, and not at all if it has ended.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ With a share of 1/4, a node may load for a quarter of the time, and rests in bet
 second of loading, and rests for at most ten seconds. The same holds for a client's share in an outage.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

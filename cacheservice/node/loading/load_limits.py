@@ -1,7 +1,5 @@
 """Limits how many loads of a namespace begin in a second (max_loads_per_second)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

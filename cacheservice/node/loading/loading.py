@@ -12,8 +12,6 @@ A load goes through it in this order:
 `Clock.now_ms`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 from typing import Final, NamedTuple, TypeVar

@@ -1,7 +1,5 @@
 """A read that ends only with a value, the right to load it, or an error: the node's part of GetOrLease."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What nodes send each other to lend the permits of an origin. permits.py has the rules."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -7,8 +7,6 @@ Clients share this node's permits as nodes share the lender's: a free one is for
 the fewest. A client is a number, from `Get.lease`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import takewhile
 from math import ceil, inf

@@ -12,8 +12,6 @@ Without a limit, a database whose queue outgrows the callers' deadline fills lit
 never falls: a metastable failure (Bronson et al., HotOS 2021).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import ceil, inf
 from typing import Final

@@ -12,8 +12,6 @@ A plain `set` does not tell when its load began, so a service that fills the cac
 longest load time to `settle_seconds`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 Its methods return the coroutines of other files, so that this one is compiled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Remembers at which nodes callers wait for a key, so that its primary can tell them when to read again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 from zlib import crc32

@@ -48,8 +48,6 @@ The tables share a sixth of max_memory. The times of the last changes take a fix
     scripts                  the client gets NOSCRIPT (4 MiB)
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager

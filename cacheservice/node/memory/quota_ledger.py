@@ -11,8 +11,6 @@ Protected entries have the same shares of a quota as of the store (store/tiers.p
 entries of a tier that exceeds its share.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from typing import Final

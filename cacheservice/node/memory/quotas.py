@@ -10,8 +10,6 @@ and a Redis command, transaction or script that would add more than the quota. D
 within a hash tag are never refused, and moves only if they would grow one collection beyond the quota.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ unattributed until the next *draw*: the miss of a sampled key whose removal is a
 draw is a fair sample of the unattributed misses, so they all get its cause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 

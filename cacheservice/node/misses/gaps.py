@@ -1,7 +1,5 @@
 """Tells for which keys this node has not seen all removals, because nodes have come or gone."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

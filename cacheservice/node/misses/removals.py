@@ -1,7 +1,5 @@
 """Remembers each key's last removal in a table of fixed size: all recent ones, and a sample for a day."""
 
-from __future__ import annotations
-
 from array import array
 from enum import IntEnum
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps what clients report of calls that ran without the cache, or whose results were not stored."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reads entries for near caches."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from cacheservice.errors import WrongKind

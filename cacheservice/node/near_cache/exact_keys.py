@@ -1,7 +1,5 @@
 """Says of which keys this node may grant exact copies: those for which all members have the setting."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.keys import namespace_of

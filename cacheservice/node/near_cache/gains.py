@@ -1,7 +1,5 @@
 """Estimates which namespaces would gain from the setting near_cache."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.keys import namespace_of

@@ -1,7 +1,5 @@
 """What a node knows of one client's near cache: its lease, and the recalls that it has not confirmed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Grants leases and copies to holders, and tells writes and invalidations how long to wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

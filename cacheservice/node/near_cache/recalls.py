@@ -1,7 +1,5 @@
 """The open recalls of exact copies, and the waits for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterable

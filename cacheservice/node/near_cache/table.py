@@ -1,7 +1,5 @@
 """Remembers who holds a copy of each key, and recalls the copies when their key changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

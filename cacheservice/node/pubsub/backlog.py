@@ -1,7 +1,5 @@
 """Deliveries to subscribers (messages, gaps and heartbeats), and the bounded queues that hold them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """Subscriptions for callers that cannot be told of lost messages: they end at the first gap instead."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial

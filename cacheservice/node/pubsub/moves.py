@@ -17,8 +17,6 @@ A pattern is subscribed at every node. One that joins publishes nothing before t
 drains marks the end of its messages in the second.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Numbers the messages of the topics that this node owns, and sends them to the nodes with subscribers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress

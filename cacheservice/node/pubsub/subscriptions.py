@@ -1,7 +1,5 @@
 """Manages this node's subscribers, which share one upstream subscription per topic at its primary."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Publish/subscribe for one node: routes messages and subscriptions to the primary of their topic."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Coroutine, Iterator, Sequence
 from contextlib import contextmanager

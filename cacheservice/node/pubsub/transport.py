@@ -1,7 +1,5 @@
 """Interface for publish/subscribe calls between nodes, implemented by gRPC and by a simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple, Protocol

@@ -9,8 +9,6 @@ written. So an entry displaces only ones that are both older than it and cold on
 `colder_below` on the sender and `oldest_in_use` on the receiver lower that bound if old entries are in use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import chain, islice
 

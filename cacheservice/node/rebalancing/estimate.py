@@ -4,8 +4,6 @@ Each node measures its own part, and reports that in its responses to heartbeats
 slowest part, so every node gives the least share and the longest time that it has heard of.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Collection

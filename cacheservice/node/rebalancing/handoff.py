@@ -25,8 +25,6 @@ those, and the missed keys, so it walks no partition without retained entries. O
 entries does a node that restarts gracefully also send these *sole copies*, for as long as it has time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

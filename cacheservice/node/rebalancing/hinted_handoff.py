@@ -1,7 +1,5 @@
 """Brings a node up to date that has missed writes while it was excluded (hinted handoff)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 

@@ -3,8 +3,6 @@
 DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store", SOSP 2007.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import chain, islice

@@ -9,8 +9,6 @@ and leave the old value beside the transaction's other writes.
 Requests on one lane (`Transport.lane`) do not overtake each other, so most writes wait for nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ so a copy ends however often the collection is written. Staged parts count towar
 limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence

@@ -5,8 +5,6 @@ listed after its delivery, until the delay has ended and the temporary replicas 
 See succession/delayed_rebalancing.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """Limits the rate of what a node sends in the background."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cacheservice.clock import Clock

@@ -1,7 +1,5 @@
 """Groups a node's hints by the nodes that have yet to get them, so that each can recover on its own."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """Plans a handoff: which nodes receive each entry, and in which batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ failover, and the returning primary would drop its entry. So the handoff ends fo
 journaled ones keep their earlier owners until there is room. The new owners only receive their writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cacheservice.node.agreement.agreement import Agreement

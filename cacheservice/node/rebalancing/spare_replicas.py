@@ -5,8 +5,6 @@ anti-entropy restores evicts a primary's entry only where spare replicas are RAR
 spare replicas also go first when connections or tables need memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

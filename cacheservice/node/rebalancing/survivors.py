@@ -11,8 +11,6 @@ while succession/noeviction.py names them as witnesses. In the handoff that merg
 It then sends the rest to the key's new owners, which take none before they have sifted their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

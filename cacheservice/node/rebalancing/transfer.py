@@ -1,7 +1,5 @@
 """Sends entries to other nodes in the background, in small batches and at a limited rate."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial

@@ -21,8 +21,6 @@ horizon, and refuses all values that were read earlier. So no delayed message ca
 nothing depends on tombstones.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

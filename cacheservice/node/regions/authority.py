@@ -4,8 +4,6 @@ Other regions assume that a value from this cluster is later than every removal 
 acknowledged before. That holds only while all nodes that send values are in the same term.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from cacheservice.clock import Clock

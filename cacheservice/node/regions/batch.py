@@ -1,7 +1,5 @@
 """Takes records from a queue, and reads their values."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

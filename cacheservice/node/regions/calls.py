@@ -1,7 +1,5 @@
 """Sends the requests of replication between regions: to this cluster's members, and to other regions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -8,8 +8,6 @@ A gradual flush begins a term, in which the last step follows if all its members
 Its entries no longer travel (`may_leave`), and each region begins a flush of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from random import Random

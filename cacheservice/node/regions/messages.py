@@ -1,7 +1,5 @@
 """The settings of regions, their messages, and the interface of the link between them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """The mode of a namespace, and all that it changes in the namespace's policy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from enum import IntEnum
 

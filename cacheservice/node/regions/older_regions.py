@@ -1,7 +1,5 @@
 """Finds the regions that have `OlderNodes`. Only the leader sends invalidations, so each node has to ask."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

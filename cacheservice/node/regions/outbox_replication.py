@@ -1,7 +1,5 @@
 """Keeps every record on the nodes that may have to send it, and reports a gap if that has failed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Divides a request among the primaries of its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cacheservice.node.changes import Change

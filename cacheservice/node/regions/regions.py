@@ -1,7 +1,5 @@
 """Wires the parts of replication between regions together, and handles their requests."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence

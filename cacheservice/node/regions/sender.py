@@ -1,7 +1,5 @@
 """Sends the records of a queue to their region, until it has acknowledged them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

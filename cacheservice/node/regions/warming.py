@@ -5,8 +5,6 @@ within `region_warm_bytes_per_second`. So do a cluster that has lost holders, an
 entry obeys rule 3, replaces no entry and evicts none.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -11,8 +11,6 @@ Heartbeats tell a primary when a member has dropped entries. It then does two th
   to each replica until it has no more room. The share that is left gives the estimate in `status`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ writes another may have moved data between them, so it *links* them: their edits
 A node that stops in order saves its list with its final snapshot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import Struct
 from typing import Final, NamedTuple

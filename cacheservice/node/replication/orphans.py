@@ -11,8 +11,6 @@ Redis sends each eviction to its replicas instead. That costs on every write, an
 replica that takes over for a while has evicted entries which the absent primary still has.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Answers the batches and comparisons that another node's `Transfer` sends, in steps of the scheduler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar

@@ -34,8 +34,6 @@ A node that was given up offers its entries in the same way, whether it has serv
 They count if the others have not written the keys since; see returning/given_up.py.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

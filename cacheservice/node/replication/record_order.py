@@ -5,8 +5,6 @@ answer the retries of the key's writes, and would have the elements of a pop now
 (`Transport.lane`) keep their order. One for another lane is held back until the record has arrived.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """A node's role as a replica: stores the entries that other nodes replicate or hand over to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import groupby
 

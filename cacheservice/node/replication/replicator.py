@@ -4,8 +4,6 @@ A replica that is late is never skipped. It is reported to `Agreement`, and the 
 responds or a new term excludes it. So a primary that was itself excluded cannot acknowledge anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from functools import partial

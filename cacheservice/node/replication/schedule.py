@@ -1,7 +1,5 @@
 """Plans the messages that carry a write's changes to the replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cacheservice.limits import MAX_BATCH

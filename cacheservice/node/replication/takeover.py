@@ -3,8 +3,6 @@
 The commit's own future stays pending meanwhile, so a commit that succeeds needs no second future and no task.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import copy_context

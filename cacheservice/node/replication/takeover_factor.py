@@ -1,7 +1,5 @@
 """Raises quotas, and the limits of noeviction namespaces, while this node covers for absent ones."""
 
-from __future__ import annotations
-
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.peers import Peers
 from cacheservice.node.rebalancing.refusals import Refusals

@@ -29,8 +29,6 @@ Work waits until one second before its deadline, or for half of its time if that
 `DEADLINE_EXCEEDED`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ Without that, a key that is missing in a merge may have had a later write, which
 Nodes are away in every rolling restart, so this is a Bloom filter of a fixed size, and no list.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from xxhash import xxh3_64_intdigest

@@ -1,7 +1,5 @@
 """Holds the results of writes back until the `RecallBarrier` lets them pass. The commit goes on meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

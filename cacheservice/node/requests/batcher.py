@@ -22,8 +22,6 @@ ms. Reads do not wait for writes in this way, unless they, or reads batched with
 waiting operation on the same key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import copy_context

@@ -5,8 +5,6 @@ need no asyncio task and are compiled. Retries and requests to several nodes run
 Lone operations that arrive together wait in the `Batcher` for the end of the event loop's turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from functools import partial

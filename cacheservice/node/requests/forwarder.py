@@ -12,8 +12,6 @@ A read that asks for a lease, or a write without a request id, keeps waiting for
 sent to. If nodes stall in turn, it can miss the terms in which its key is served, and fail at its deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence

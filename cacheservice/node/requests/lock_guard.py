@@ -7,8 +7,6 @@ A lock that has gone missing in one of these ways cannot be renewed. So it is fr
 passed, which is taken to be the one that the next caller asks for.
 """
 
-from __future__ import annotations
-
 from cacheservice.clock import Clock
 from cacheservice.errors import LockUnavailable, format_key, format_names
 from cacheservice.node.cluster.availability import locks_refused

@@ -5,8 +5,6 @@ so their node does. A fetch is a retry that never executes the pop (see `Complet
 have gone during a long pause, and a late transaction could undo its later writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import cast

@@ -5,8 +5,6 @@ attempts time out, and push each other out of the completion records. Pops that 
 Clients that send batches need no queue, since they have few in flight, and each has a bounded response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Gives the pops of Redis clients and plain stubs their request ids; see wire/pop_ids.py."""
 
-from __future__ import annotations
-
 from cacheservice.wire import pop_ids
 
 

@@ -4,8 +4,6 @@ A key's primary is the first of its owners that is a member and has missed no wr
 Every write of a key by a client ends in `Primary.commit`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 

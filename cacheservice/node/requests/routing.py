@@ -1,7 +1,5 @@
 """The rules of routing: which node gets an operation, for how long, and whether a failure allows a retry."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -5,8 +5,6 @@ rest begin in order, as replicas confirm earlier writes. Those that still wait s
 are not executed: a client gets Overloaded, and a node that has forwarded them gets Postponed, and may retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Sequence

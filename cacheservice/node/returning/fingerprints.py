@@ -10,8 +10,6 @@ that does not know this mark drops it whenever it unites sets, like any fingerpr
 Fingerprints are part of the peer protocol and of the files, and must not change.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Iterable

@@ -28,8 +28,6 @@ The rules:
    keys after a single unfinished drain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ lists its whole namespace, because its caller may delete what it has found, and 
 Invalidations need no list as long as their range tombstones are remembered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final

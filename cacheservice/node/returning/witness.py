@@ -5,8 +5,6 @@ seen all its writes, so it needs nobody's report. It keeps the keys that it fold
 stays on this node and so can grow with its memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final

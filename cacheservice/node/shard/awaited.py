@@ -1,7 +1,5 @@
 """The completion records of pops whose results may not have reached their callers; see wire/pop_ids.py."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Generic, TypeVar
 

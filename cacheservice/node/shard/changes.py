@@ -1,7 +1,5 @@
 """The change feed: notifies listeners of every write, deletion and invalidation in a shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

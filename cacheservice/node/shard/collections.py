@@ -4,8 +4,6 @@ A write here takes a shorter way than a transaction, and may have a lease, a con
 Both build their entries with `expiry.next_head`, `pack_collection` and `delta`.
 """
 
-from __future__ import annotations
-
 from cacheservice.errors import InvalidArgument, Overloaded, WrongKind
 from cacheservice.node.changes import Change
 from cacheservice.node.collections.edit import Edit, Part, Patch

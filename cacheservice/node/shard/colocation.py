@@ -3,8 +3,6 @@
 Only such keys may be used in one transaction or read, because one primary executes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

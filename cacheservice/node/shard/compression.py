@@ -8,8 +8,6 @@ A dictionary outlives the values from which it was trained. To be rid of one, tu
 nodes have restarted and replaced their snapshots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, cast

@@ -1,7 +1,5 @@
 """Change events of a node's store, for callers that watch it."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

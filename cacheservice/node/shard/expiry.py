@@ -1,7 +1,5 @@
 """Gives a new entry its times, by the policy of its namespace."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.errors import InvalidArgument

@@ -1,7 +1,5 @@
 """Merges the changes of transactions on a replica: all of a group, or none. See unconfirmed.py for groups."""
 
-from __future__ import annotations
-
 from cacheservice.errors import ResourceExhausted
 from cacheservice.node.changes import NO_BASE, NOT_APPLIED, UNRESOLVED, Change
 from cacheservice.node.collections.large import large_in

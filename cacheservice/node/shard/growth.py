@@ -1,7 +1,5 @@
 """What a primary knows about the growth of namespaces that never evict."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final

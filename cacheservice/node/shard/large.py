@@ -4,8 +4,6 @@ In the store, such an entry refers to its contents. In a `Change` it is a summar
 write, or with none, which only a node that has the same revision can use. See collections/large.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

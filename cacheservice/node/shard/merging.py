@@ -1,7 +1,5 @@
 """Converts a shard's entries to changes for other nodes, and merges theirs by version."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Lets WATCH notice that a missing key was created, even if it has since expired or was evicted."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.node.memory.budgets import BudgetedTable, Budgets, text_bytes

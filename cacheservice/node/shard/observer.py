@@ -1,7 +1,5 @@
 """The seams for features that watch a shard's entries and reads, and change none of them."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from cacheservice.node.operations import DeleteCause, Lease, UncachedReport, Verification

@@ -1,7 +1,5 @@
 """Reads entries on a shard, and asks `Loading` who is to load the missing ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, cast
 

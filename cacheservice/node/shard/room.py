@@ -1,7 +1,5 @@
 """Refuses the writes of clients for which a shard has no room."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -9,8 +9,6 @@ A transaction waits if it would grow its group beyond `max_message_bytes` or 10,
 would do so fails with Overloaded. If a change of `colocate` parts its keys, they are replicated one by one.
 """
 
-from __future__ import annotations
-
 from asyncio import Event
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence

@@ -4,8 +4,6 @@ An upload is staged under its id and the number of its pieces so far, so that no
 can be missing. The stored collection has the id among its request ids, for a retry of that last Set.
 """
 
-from __future__ import annotations
-
 from cacheservice.errors import CacheServiceError
 from cacheservice.node.collections.edit import Edit, edit_to
 from cacheservice.node.collections.encoding import has_expiring_fields

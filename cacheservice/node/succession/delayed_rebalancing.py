@@ -28,8 +28,6 @@ temporary replica lacks the unchanged entries, so it becomes the primary only wh
 lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ Its progress is passed on from the members' monotonic clocks. So a node whose wa
 without ending it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from cacheservice.clock import LOGICAL_BITS

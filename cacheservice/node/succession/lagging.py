@@ -12,8 +12,6 @@ recovery nor a handoff waits for all of them. The rules, as in tests/model/repli
 Both wait while a member cannot tell who needs its hints: see `Progress.has_backlog` and `dropped_hints`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

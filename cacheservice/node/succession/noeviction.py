@@ -31,8 +31,6 @@ For example, n1 and n2 own a queue:
     11    n1, n2, n3  n2       n2 wakes, and hands the queue over
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 

@@ -8,8 +8,6 @@ These signs arrive in any order, so after a connection has broken, nodes keep lo
 before they take themselves for one half of a partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import IntEnum

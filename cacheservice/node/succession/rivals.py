@@ -5,8 +5,6 @@ forgotten. One is enough, however many votes it has: the majority shrinks with i
 may be all that is left of it. requests/lock_guard.py refuses locks by this record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from cacheservice.node.cluster.configuration import Configuration

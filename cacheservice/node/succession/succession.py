@@ -42,8 +42,6 @@ went down before the last handoff, must run when `forget` is called, or its copi
 Voters change as in dynamic voting (Jajodia and Mutchler, TODS 1990).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Applies the filters of prefixes (key_filters.py) to keys, and finds the ones that cover a key."""
 
-from __future__ import annotations
-
 from typing import Generic, TypeVar
 
 from cacheservice.key_filters import KeyFilter, filter_of, has_filter, prefix_of, tenant_in

@@ -1,7 +1,5 @@
 """A set of names that forgets them after a while, in four bytes for each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Rows in the order of their addition, which are found by name, and are cheap to drop from the front."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from librt.vecs import vec

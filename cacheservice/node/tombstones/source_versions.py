@@ -11,8 +11,6 @@ its *source version*, and range tombstones are compared with that. An entry gets
 - The network may be partitioned, and the key is volatile. The other side announces nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

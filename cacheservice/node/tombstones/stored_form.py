@@ -6,8 +6,6 @@ because the sweep records each key on the disk before the removal is confirmed. 
 restore or for a sweep that outlasts its caller, the logs get the whole range tombstone.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.key_filters import of_tenant

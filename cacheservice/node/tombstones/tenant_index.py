@@ -1,7 +1,5 @@
 """Finds the patterns of tenants (`key_filters.of_tenant`) that cover a key, however many there are."""
 
-from __future__ import annotations
-
 from typing import Generic, TypeVar
 
 from cacheservice.key_filters import prefix_of, tenant_in

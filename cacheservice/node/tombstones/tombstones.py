@@ -13,8 +13,6 @@ node is *in doubt*:
 - A prefix that covers no journaled, strict or noeviction namespace casts no doubt on their entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum

@@ -3,8 +3,6 @@
 So an invalidation holds at once, however large the store is. Without a sweep, the store checks nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """A table of names and versions that is built for small rows, because a node remembers very many."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush, heapreplace
 from operator import itemgetter

@@ -4,8 +4,6 @@ The changes of a transaction share one version, and are replicated together (see
 gets a completion record, so a retry is executed only if no key may have seen an earlier attempt.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.clock import Clock

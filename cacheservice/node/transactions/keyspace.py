@@ -1,7 +1,5 @@
 """The shard as a transaction sees it: reads pass through, and writes are staged until the commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final, TypeAlias

@@ -5,8 +5,6 @@ treat it like any other key of the transaction. The record of the result names s
 not run the script again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Final
 

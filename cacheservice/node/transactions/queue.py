@@ -1,7 +1,5 @@
 """Schedules the transactions that their primary has postponed, whichever node received them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Limits the share of a node's time that transactions take, so that other requests do not wait long."""
 
-from __future__ import annotations
-
 from typing import Final
 
 PAUSE_RATIO: Final = 0.25

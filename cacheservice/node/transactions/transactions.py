@@ -1,7 +1,5 @@
 """The seam between a primary and transactions: each one is executed at once, or postponed to its turn."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -9,8 +9,6 @@ within it, or if processes encode one value in different ways. A loader's error,
 rejects, gets no verdict.
 """
 
-from __future__ import annotations
-
 import logging
 from enum import IntEnum
 from random import Random

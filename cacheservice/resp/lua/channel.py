@@ -1,7 +1,5 @@
 """The node's ends of the pipes to the interpreter's process. worker.py describes the messages."""
 
-from __future__ import annotations
-
 import os
 import select
 from collections.abc import Callable

@@ -4,8 +4,6 @@ An instruction hook cannot interrupt Lua's C functions, and a script can catch t
 limits on a process have neither gap, and a crash of the interpreter does not take the node's entries with it.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -13,8 +13,6 @@ process, which therefore sends RESP arrays. Their first element is one of these:
   an integer. The node sends any other in a tuple of its own, and gets the RETURN or FAIL for it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -3,8 +3,6 @@
 This module is compiled, so its coroutines are in tasks.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine

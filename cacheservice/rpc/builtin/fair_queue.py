@@ -5,8 +5,6 @@ per turn (iteration) of the event loop, round-robin by connection, and sheds cal
 deadlines. After the first refusal, a connection's calls are shed cheaply, when their headers arrive.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Tracks open calls, so that a stopping server can wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator
 from typing import Any, Generic, TypeVar

@@ -3,8 +3,6 @@
 A request starts in the callback that reads it. If its response is ready, the same callback sends it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial

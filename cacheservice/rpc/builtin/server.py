@@ -1,7 +1,5 @@
 """Implements rpc.server.Server with this package's own HTTP/2 stack."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """The coroutines of calls.ServedCall. They have their own module because calls.py is compiled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Coroutine
 from typing import Any, NoReturn, Protocol, TypeVar

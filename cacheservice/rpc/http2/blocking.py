@@ -4,8 +4,6 @@ A signal handler may raise any exception at any point. This module lets it throu
 then be closed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -1,7 +1,5 @@
 """Unary calls for threads without an event loop, on a pool of connections."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The client side of gRPC calls, and their errors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The client side of connections: Connector opens them, and Channel shares them between calls."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -4,8 +4,6 @@ Connection turns received bytes into events of streams. Stream frames and reasse
 memory budget. SendQueue applies flow control to their output, and StallDetector ends those of slow clients.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple

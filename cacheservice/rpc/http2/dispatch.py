@@ -1,7 +1,5 @@
 """Passes each new call to the handler of its method, or refuses it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads the header blocks of a connection, and finds what its calls have in common."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from typing import Any, Final

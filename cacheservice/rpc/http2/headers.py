@@ -1,7 +1,5 @@
 """Headers and trailers of gRPC calls (gRPC over HTTP/2, PROTOCOL-HTTP2.md)."""
 
-from __future__ import annotations
-
 import logging
 from base64 import b64decode, b64encode
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ ended after five to ten seconds once half of the buffers is in use, and otherwis
 streams have no deadline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """gRPC's length-prefixed messages: parses the prefix, reassembles large messages, and handles gzip."""
 
-from __future__ import annotations
-
 import zlib
 from io import BytesIO
 from typing import Final

@@ -1,7 +1,5 @@
 """HTTP/2 connections on sockets of the event loop, with keepalive."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """The callback interface through which an HTTP/2 stream delivers messages and events."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, Protocol
 

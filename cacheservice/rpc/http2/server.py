@@ -6,8 +6,6 @@ client that came last, since the earliest may be about to give up. At the limit,
 oldest one of the application that has most, if that has at least two more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import ssl

@@ -1,7 +1,5 @@
 """Runs one expensive step per event loop iteration."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

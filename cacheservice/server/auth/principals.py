@@ -1,7 +1,5 @@
 """Callers and their rights. Every request consults them, so they are compiled, unlike the file's parser."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Literal

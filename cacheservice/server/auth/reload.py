@@ -1,7 +1,5 @@
 """Applies a changed access file to a running node, and to the calls and connections that are open."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The access file: the callers that a node knows, and the rights of each."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -4,8 +4,6 @@ Each result is written as the response of its own rpc is. Adding it to a protobu
 executing its operation.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from librt.strings import BytesWriter

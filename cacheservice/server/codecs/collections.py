@@ -6,8 +6,6 @@ response, with the edit for a write or the response's size for a read.
 A write that adds elements leaves them in its request until it runs. A copy would last until the commit.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Encodes results as responses, and operations as the requests that forward them. See also decode.py."""
 
-from __future__ import annotations
-
 from typing import Any, Final, TypeAlias, assert_never
 
 from cacheservice.driver.v1 import driver_pb2

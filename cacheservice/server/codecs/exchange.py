@@ -1,7 +1,5 @@
 """Encodes what the responses on Exchange streams share: common fields and size limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 Decoders raise InvalidArgument.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Protobuf's objects appear only if the operation is forwarded, or its result is large or that of a retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

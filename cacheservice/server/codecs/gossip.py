@@ -1,7 +1,5 @@
 """Encodes and decodes members and gossip messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import assert_never

@@ -3,8 +3,6 @@
 For speed, their numbers are packed into one byte string, and the fields that many share form a *shape*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 A page reads little more than it returns, and has at least one element if any follows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

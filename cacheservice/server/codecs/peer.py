@@ -1,7 +1,5 @@
 """Encodes and decodes operations, results and range tombstones that nodes send to each other."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A row of an operation or a result begins with its FlatKind. A number has 8 bytes
 and a key or value follows its size of 4 bytes. An encoder returns None if any row needs protobuf.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from librt.strings import BytesWriter, read_i64_le, write_i32_le, write_i64_le

@@ -1,7 +1,5 @@
 """Encodes and decodes the requests of replication between regions. Decoding raises InvalidArgument."""
 
-from __future__ import annotations
-
 from collections.abc import Sized
 
 from cacheservice.errors import InvalidArgument

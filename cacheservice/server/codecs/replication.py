@@ -10,8 +10,6 @@ An entry travels as the store packs it, so nothing here knows its fields. One ch
 Numbers begin with their least significant byte. The receiver shifts the entries' times to its own clock.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import MutableMapping, Sequence
 from struct import Struct

@@ -4,8 +4,6 @@ Protobuf takes longer to add a message and set its fields than a node takes to f
 that most entries have are written in the wire format, and parsed for many entries at once.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from librt.strings import BytesWriter

@@ -1,7 +1,5 @@
 """Encodes the statistics of a store's parts and of namespaces, for `AdminService.Stats` and `simulate`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from heapq import nlargest
 from operator import attrgetter

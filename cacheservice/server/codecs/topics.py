@@ -1,7 +1,5 @@
 """Encodes and decodes topics' messages, for subscribers and between nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Encodes and decodes the events of Watch streams."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import assert_never
 

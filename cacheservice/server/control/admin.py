@@ -1,7 +1,5 @@
 """AdminService: statistics of this node, and commands to drain and flush it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass

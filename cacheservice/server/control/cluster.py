@@ -1,7 +1,5 @@
 """Implements ClusterService, from which clients learn the members and the ring in order to route keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

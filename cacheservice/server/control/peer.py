@@ -1,7 +1,5 @@
 """Implements PeerService, which receives gossip, lifelines and all other requests of other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any

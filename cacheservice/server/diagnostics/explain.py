@@ -1,7 +1,5 @@
 """Explains keys and misses to callers: the server's side of node/misses and node/verification."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from cacheservice.errors import Unavailable, format_key

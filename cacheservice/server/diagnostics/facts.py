@@ -1,7 +1,5 @@
 """What a node knows when it says which keys it serves, and the phrases that its problems share."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 `assess` is the only source of these words. The log, the gauges, the status page and the commands repeat them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import ceil
 

@@ -8,8 +8,6 @@ There are three kinds of checks:
   this before it stops the next node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Which nodes a cluster lacks. Gossip remembers a departed member long after another has taken its place."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from cacheservice.server.diagnostics.warnings import RECOMMENDED_NODES

@@ -1,7 +1,5 @@
 """Finds out which keys this node serves and why not others, for the rpc `Status`, metrics and the log."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace

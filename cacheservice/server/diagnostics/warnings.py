@@ -1,7 +1,5 @@
 """Says what endangers the keys that a node still serves, and what an operator should do about it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Hands a node's entries over, saves its files, and leaves the cluster, within a time limit."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

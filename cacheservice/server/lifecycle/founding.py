@@ -1,7 +1,5 @@
 """Decides whether a starting node must wait, so that no second cluster forms beside an unreachable one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from cacheservice.node.agreement.joining import (

@@ -1,7 +1,5 @@
 """Holds a starting node back until it may serve, and says what it waits for."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import dataclass

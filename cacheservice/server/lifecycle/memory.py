@@ -1,7 +1,5 @@
 """Keeps the memory of a node's whole process within its limit, and lends what is unused to entries."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Serves exports, which read all entries of the cluster page by page, each page from its keys' primary."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar

@@ -11,8 +11,6 @@ script that lists keys has run, but fails if they have a new primary. While keys
 or a node still reads its snapshot, Scan names a node in `unreachable`, and the others fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field

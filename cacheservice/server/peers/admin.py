@@ -1,7 +1,5 @@
 """Relays AdminService calls to other members, for clients that can reach only this node."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from cacheservice.errors import InvalidArgument, Unavailable, format_key

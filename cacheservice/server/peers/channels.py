@@ -1,7 +1,5 @@
 """Connections to other nodes, by address: channels for single calls, and streams for batches."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

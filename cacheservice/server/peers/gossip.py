@@ -1,7 +1,5 @@
 """Connects the membership core, which does no I/O, to the clock, the seeds and the network."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence

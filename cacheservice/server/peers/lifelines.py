@@ -4,8 +4,6 @@ A refused connection proves nothing, because firewalls refuse too. But only the 
 and TCP delivers it after all of the peer's messages. The idea is that of JGroups' FD_SOCK.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the names of the pods behind the addresses of a headless Service, for messages to operators."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

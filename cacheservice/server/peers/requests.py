@@ -4,8 +4,6 @@ The clients have a batcher of their own, in client/batching/batcher.py, because 
 into columns, while a node forwards requests that are complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Resolves the seeds' names to addresses, repeatedly."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Creates the gRPC servers of a node, and binds them to their addresses."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """The gRPC services of a node: their names, who may call them, and reflection for tools like grpcurl."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from functools import cache, partial

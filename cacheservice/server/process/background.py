@@ -1,7 +1,5 @@
 """A node's background tasks (expiry, memory limit, dictionary training), and their supervision."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Reads the memory limit and the memory use of the process's control group, of version 1 or 2."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple

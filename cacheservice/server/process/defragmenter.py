@@ -19,8 +19,6 @@ Large messages leave free pages too (see `configure_allocator`). No entry must g
 returns them before it lowers the limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import chain, count
 

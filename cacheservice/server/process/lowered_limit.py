@@ -4,8 +4,6 @@ Evictable entries give up what max_memory would be smaller by if the node had st
 that never evict and the buffers keep their sizes, and a limit above the first counts only after a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

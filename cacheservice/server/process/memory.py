@@ -18,8 +18,6 @@ byte by which the process has shrunk. They give up nothing if the excess is larg
 evict.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

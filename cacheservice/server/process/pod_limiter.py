@@ -34,8 +34,6 @@ In these cases, the loan differs.
 - Nodes have different loans: it concerns only evictable entries, of which the coldest then have one copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Divides memory_limit among entries, buffers, connections and the program (docs/operations/memory.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

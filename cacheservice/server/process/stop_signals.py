@@ -1,7 +1,5 @@
 """Handling of SIGTERM and SIGINT: the first signal starts a graceful shutdown, and later ones are ignored."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

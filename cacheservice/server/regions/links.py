@@ -4,8 +4,6 @@ Each batch is a unary call. It thus has an HTTP/2 flow-control window of its own
 not wait for window updates, which take a round trip.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

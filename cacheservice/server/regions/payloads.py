@@ -1,7 +1,5 @@
 """Compresses the messages between regions, and bounds the memory that they take when decompressed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """All that a server needs of regions: their background work, and the handlers of their requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from cacheservice.errors import FailedPrecondition, InvalidArgument, format_key

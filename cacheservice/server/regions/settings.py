@@ -1,7 +1,5 @@
 """Converts the settings of regions."""
 
-from __future__ import annotations
-
 import logging
 
 from cacheservice.keys import FOLLOWER_NAMESPACE

@@ -1,7 +1,5 @@
 """A node's view of the other regions, as statistics and as metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from cacheservice.node.node import Node

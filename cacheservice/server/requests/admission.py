@@ -1,7 +1,5 @@
 """Admission control: refuses calls for another cluster, and limits the client requests in flight."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 from urllib.parse import quote
 

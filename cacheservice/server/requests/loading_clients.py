@@ -1,7 +1,5 @@
 """Counts the clients that load values, so that each knows its share of a limit once no node responds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ all scripts. They are not entries: neither a flush nor eviction removes them. A 
 replies NOSCRIPT, upon which clients send it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """Streams a state, such as the topology or the health status, to callers whenever it changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

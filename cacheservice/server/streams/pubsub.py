@@ -1,7 +1,5 @@
 """Connects a node's topics to the streams of subscribers and to the requests of other nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Serves the rpc Watch, which streams the changes of keys on one node or on all."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping

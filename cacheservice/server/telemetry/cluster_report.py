@@ -1,7 +1,5 @@
 """Gathers the statistics of all members into the JSON report that the status page shows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Estimates the keys of the Redis databases in the whole cluster, for INFO."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from contextlib import suppress

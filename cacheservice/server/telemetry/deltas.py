@@ -1,7 +1,5 @@
 """Turns a node's cumulative metrics into their changes since the last push, for backends that want these."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Measures garbage collections, which stop the event loop in whichever thread they run."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Which namespaces the metrics and the status page, which ask for no credentials, do not name."""
 
-from __future__ import annotations
-
 from cacheservice.server.config import Settings
 from cacheservice.util.identifiers import looks_like_an_id
 

@@ -1,7 +1,5 @@
 """Histograms of durations. Every call adds to one, so they are compiled, unlike the code that reads them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Counts logged warnings and errors, so that monitoring sees failures without a metric of their own."""
 
-from __future__ import annotations
-
 import logging
 
 

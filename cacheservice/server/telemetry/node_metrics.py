@@ -1,7 +1,5 @@
 """Defines and collects all metrics of a node; docs/operations/monitoring.md lists them."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping

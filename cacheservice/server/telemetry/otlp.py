@@ -1,7 +1,5 @@
 """Pushes a node's metrics over OTLP, configured by the standard OTEL_* environment variables."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Describes a call's outcome with the attributes of OpenTelemetry's semantic conventions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Final

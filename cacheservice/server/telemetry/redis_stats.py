@@ -1,7 +1,5 @@
 """The counters of the Redis port, for metrics and for INFO."""
 
-from __future__ import annotations
-
 from cacheservice.resp import scripting
 from cacheservice.rpc.server import LATE_SECONDS
 from cacheservice.server.telemetry.histograms import DurationHistograms

@@ -3,8 +3,6 @@
 Libraries take such errors for misses, or ignore them, so nobody else would tell the operator.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Container
 from time import monotonic

@@ -1,7 +1,5 @@
 """Builds OpenTelemetry SDK metrics from the counters that a node already keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ The transport reports slow requests on streams; `with_slow_log` in timing.py rep
 The scheduler reports long steps of background jobs.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Measures the latency of calls and batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from time import monotonic, perf_counter

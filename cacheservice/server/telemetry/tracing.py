@@ -1,7 +1,5 @@
 """Spans for the calls whose callers record a trace, pushed over OTLP."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ Names of choices ignore case, an empty variable is unset, and an invalid one get
 The Python SDK raises for some invalid values instead, so `normalize` runs before it reads any.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from typing import Final

@@ -6,8 +6,6 @@ removes over 1,000 of its keys on a node drops all copies. Each feed takes one o
 node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Remembers who has read a key, and reports its next change to them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """What a flush of a table covers: the keys that its templates can spell with its columns' types. No I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final

@@ -15,8 +15,6 @@
 9. The tables of all tenants' schemas are one *group*, with one checkpoint. A table that appears is flushed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import time

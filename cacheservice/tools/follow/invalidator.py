@@ -1,7 +1,5 @@
 """The follower's calls to the cache."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

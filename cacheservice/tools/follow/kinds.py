@@ -1,7 +1,5 @@
 """The values that a column can have, and how a placeholder spells them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 

@@ -34,8 +34,6 @@ A placeholder has one of these formats:
 MySQL's `JSON`, `SET`, `TIME`, `FLOAT` and `DOUBLE` cannot be placeholders.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """What a check reports, and the checks of templates that all databases share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 A loader whose snapshot is older than a commit can store the old row after the first invalidation.
 """
 
-from __future__ import annotations
-
 import marshal
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The tables that a feed follows, while the schemas of tenants come and go. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Samples the entries under the mapped prefixes, and finds those that no row could invalidate."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final

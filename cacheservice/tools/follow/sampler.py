@@ -4,8 +4,6 @@ A sample is one page of a scan with a pattern, for which a node looks at a bound
 plain scan, it would index them all. Such a page has no tags, so each key's take a call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Final, NamedTuple

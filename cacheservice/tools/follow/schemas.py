@@ -1,7 +1,5 @@
 """Which schemas have a table for a tenant, and what that tenant is called. No I/O."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """What the follower needs of a database."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Final, Protocol

@@ -3,8 +3,6 @@
 A lag of up to a second is normal. It grows during a gradual flush, and is infinite until the first has ended.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from http import HTTPStatus

@@ -9,8 +9,6 @@ Each sample continues where the last has ended, except after a finding: that pag
 finding is gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

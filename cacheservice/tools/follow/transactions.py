@@ -1,7 +1,5 @@
 """What a transaction invalidates, within a budget of memory. No I/O."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final

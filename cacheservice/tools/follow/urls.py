@@ -1,7 +1,5 @@
 """The options in a database's URL."""
 
-from __future__ import annotations
-
 from typing import Final
 from urllib.parse import unquote
 

@@ -4,8 +4,6 @@ A misspelt URL can have its password anywhere, so errors never quote it. Message
 that were parsed unambiguously.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, urlsplit

@@ -6,8 +6,6 @@ the primary of each missing one is asked why it has gone.
 A key that was evicted and then written again goes unnoticed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

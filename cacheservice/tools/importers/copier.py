@@ -13,8 +13,6 @@ earlier complete copy are passed over (copy_history.py). A finished job must not
 incomplete one, so journaled, strict and noeviction namespaces of either cluster are skipped unless named.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

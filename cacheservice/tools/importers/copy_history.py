@@ -4,8 +4,6 @@ The record is an entry of the target. So it is found from any machine, and an em
 again. Its times count back from the entry's own age, so no two clocks are compared.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

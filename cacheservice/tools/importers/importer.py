@@ -1,7 +1,5 @@
 """Runs an import: reads batches from a source in a thread, writes them, and saves checkpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

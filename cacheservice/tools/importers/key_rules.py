@@ -1,7 +1,5 @@
 """Selects and renames keys during an import (--match and --map)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple, Self
 

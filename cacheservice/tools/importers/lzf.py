@@ -7,8 +7,6 @@ Compressed data is a sequence of pieces, each with a control byte:
     111OOOOO LLLLLLLL OOOOOOOO   the same with L + 9
 """
 
-from __future__ import annotations
-
 
 def decompress(data: bytes, size: int) -> bytes:
     """Returns the `size` bytes that were compressed to `data`. Raises ValueError if that is not possible."""

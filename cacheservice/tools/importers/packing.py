@@ -3,8 +3,6 @@
 Each function reads its elements once. It raises UnsupportedValue, and never truncates, if one is not allowed.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator

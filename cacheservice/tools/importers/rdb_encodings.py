@@ -3,8 +3,6 @@
 This file is compiled. rdb.py is not: its generator expressions would become lists of whole collections.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from struct import iter_unpack

@@ -1,7 +1,5 @@
 """Connections to Redis and Valkey: commands, error translation, and server status."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

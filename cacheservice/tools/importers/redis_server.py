@@ -1,7 +1,5 @@
 """Reads a running Redis or Valkey server, or all primaries of a Redis Cluster."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence

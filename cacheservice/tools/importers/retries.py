@@ -1,7 +1,5 @@
 """Repeats the calls of backups, copies and imports while a cluster is unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The interface of import sources, such as a Redis server or an RDB file. Times are in milliseconds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol

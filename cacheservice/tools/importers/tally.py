@@ -1,7 +1,5 @@
 """Counts the keys of an import, copy or restore by outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any

@@ -3,8 +3,6 @@
 A collection appears only when it is complete, so one that replaces another needs room for both meanwhile.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Iterable

@@ -5,8 +5,6 @@ with the lease token. So concurrent writes, deletes and invalidations win, and r
 instead of querying their database.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

@@ -8,8 +8,6 @@ The package hdrhistogram (0.10.8) is not used: it records at least twice as slow
 Linux on Arm.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from math import ceil

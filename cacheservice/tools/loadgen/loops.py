@@ -6,8 +6,6 @@ is coordinated omission (Gil Tene, How NOT to Measure Latency, 2013). In an open
 fixed times, whatever the server does, and their latency counts from then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Describes a workload, and generates its operations. The same seed gives the same operations."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field

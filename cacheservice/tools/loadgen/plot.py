@@ -1,7 +1,5 @@
 """Plots a load: latency by percentile, and throughput and latency over time. Needs matplotlib."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from matplotlib.axes import Axes

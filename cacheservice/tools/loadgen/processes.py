@@ -1,7 +1,5 @@
 """Starts the processes that generate a load, and collects their results."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import time

@@ -1,7 +1,5 @@
 """Measurements of the load generator: per process and second, and in total."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 

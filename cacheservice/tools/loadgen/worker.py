@@ -4,8 +4,6 @@ While it writes the entries, it sends Filling from time to time, then Ready. Aft
 every second, the last of which is marked. It ends on STOP, or when a pipe is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

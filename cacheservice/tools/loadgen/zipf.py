@@ -4,8 +4,6 @@ Rejection-inversion: W. Hörmann and G. Derflinger, Rejection-inversion to gener
 discrete distributions, ACM TOMACS 6(3), 1996.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import exp, expm1, log
 from random import Random

@@ -1,7 +1,5 @@
 """Opens an access log, detects its format, and reads its requests."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import logging

@@ -1,7 +1,5 @@
 """Parses the native access log format: one `key[,size[,ttl[,op]]]` per line, or columns with these names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Final

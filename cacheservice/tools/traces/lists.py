@@ -4,8 +4,6 @@ A line is one whole key, unless JSON, a table's frame or quotes say where the ke
 be something else is refused.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 memcached logs deletions as reads, unless `deletions` are watched too (1.6.20 or later).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from urllib.parse import unquote

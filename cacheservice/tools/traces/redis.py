@@ -1,7 +1,5 @@
 """Parses the output of `redis-cli MONITOR`, for Redis and Valkey."""
 
-from __future__ import annotations
-
 import re
 from array import array
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Types and helpers shared by the parsers of access logs."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Callable, Iterable, Iterator

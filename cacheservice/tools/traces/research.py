@@ -1,7 +1,5 @@
 """Parsers for the access logs that are published for cache research."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import repeat

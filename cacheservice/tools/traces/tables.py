@@ -1,7 +1,5 @@
 """Reads the access logs that are tables, as programs, databases and spreadsheets save them."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 KIND is "threads", "aio", or "mixed" for a server of grpc.aio whose handlers are not async.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Starts the servers under test, calls them, and plays their handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

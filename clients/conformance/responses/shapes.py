@@ -1,7 +1,5 @@
 """The vectors of shapes: one message, and what later releases may do to it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import text_format

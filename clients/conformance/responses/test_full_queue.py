@@ -1,7 +1,5 @@
 """An invalidation is done or queued, or its caller is told."""
 
-from __future__ import annotations
-
 import secrets
 
 import pytest

@@ -1,7 +1,5 @@
 """What docs/guides/grpc-services.md promises, for the interceptor of each language."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Iterator

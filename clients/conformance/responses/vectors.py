@@ -1,7 +1,5 @@
 """The vectors of keys.json and responses.json, which ../write_vectors.py writes from the Python client."""
 
-from __future__ import annotations
-
 from math import inf, nan
 from types import SimpleNamespace
 from typing import Any

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.patient_node import NO_DEATHS

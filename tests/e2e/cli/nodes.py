@@ -1,7 +1,5 @@
 """Nodes for the tests of commands that neither kill nor pause any. They start faster than processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

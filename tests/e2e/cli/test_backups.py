@@ -1,7 +1,5 @@
 """backup and restore, between real clusters of different sizes."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

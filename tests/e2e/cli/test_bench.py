@@ -1,7 +1,5 @@
 """bench, with nodes and clients as processes."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

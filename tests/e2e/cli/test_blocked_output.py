@@ -1,7 +1,5 @@
 """Ctrl-C while nobody reads a command's output."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """copy, between two clusters of real nodes to which programs write meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

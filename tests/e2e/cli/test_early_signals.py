@@ -1,7 +1,5 @@
 """Signals that come before a command is ready for them, also for process 1 of a container."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

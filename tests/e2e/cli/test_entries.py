@@ -1,7 +1,5 @@
 """The command line shows what clients write, and helps people who know redis-cli."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

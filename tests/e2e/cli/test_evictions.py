@@ -1,7 +1,5 @@
 """import, copy and restore tell if the cluster has evicted what they have brought, and only then."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from pathlib import Path

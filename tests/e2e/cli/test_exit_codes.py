@@ -1,7 +1,5 @@
 """The exit codes in docs/guides/command-line.md. Incomplete results are tested with each command."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from types import SimpleNamespace

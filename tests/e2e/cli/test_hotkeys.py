@@ -1,7 +1,5 @@
 """hotkeys and bigkeys, with nodes as processes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

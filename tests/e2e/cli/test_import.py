@@ -1,7 +1,5 @@
 """import, from real servers into a real node."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

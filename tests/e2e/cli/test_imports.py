@@ -1,7 +1,5 @@
 """Short commands spend most of their time on imports, so they must not import what they do not use."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The log of a node as text and as JSON."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """What `serve` checks before it starts a node: names of variables, and whether there is enough memory."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

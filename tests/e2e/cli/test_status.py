@@ -1,7 +1,5 @@
 """`cacheservice status`, and the commands that repeat its words, against real nodes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

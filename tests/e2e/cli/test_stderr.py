@@ -1,7 +1,5 @@
 """Nodes whose log nobody reads, or can read."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The supervisor, with tiny processes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

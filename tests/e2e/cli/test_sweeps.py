@@ -1,7 +1,5 @@
 """scan, invalidate, flush, drain and what stats tells of them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """top: what it makes of the nodes' reports, and how it runs with nodes as processes."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import Iterator, Mapping

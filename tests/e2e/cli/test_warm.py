@@ -1,7 +1,5 @@
 """warm, with a node as a process and loaders as users write them."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

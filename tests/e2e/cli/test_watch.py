@@ -1,7 +1,5 @@
 """watch, with nodes as processes."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

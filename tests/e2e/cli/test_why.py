@@ -1,7 +1,5 @@
 """why, and the causes of misses in stats, through every node of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

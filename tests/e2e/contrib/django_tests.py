@@ -2,8 +2,6 @@
 
 # mypy: ignore-errors
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from cache import tests as theirs

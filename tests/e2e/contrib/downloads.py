@@ -1,7 +1,5 @@
 """Downloads packages, and Django's own tests."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A Django site with tenants. Its arguments are a node's address and the name of a scenario."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import sys

@@ -3,8 +3,6 @@
 The site runs in a process of its own, because Django's settings and django-cachalot's patches are global.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs Django's own tests of caches and sessions on ours. They come from its source distribution."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

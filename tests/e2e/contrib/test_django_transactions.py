@@ -1,7 +1,5 @@
 """Django's cache never runs ahead of a transaction. Its settings are global, so it gets a process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

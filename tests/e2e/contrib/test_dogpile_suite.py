@@ -1,7 +1,5 @@
 """dogpile.cache's own suites for backends, from its package, on ours."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest.importorskip("dogpile.cache")

@@ -1,7 +1,5 @@
 """The response cache beside other software: behind an nginx that caches, and in the oldest FastAPI."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

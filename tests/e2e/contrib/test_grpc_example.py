@@ -1,7 +1,5 @@
 """The example that `make demo-grpc` runs."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

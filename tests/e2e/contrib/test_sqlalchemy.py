@@ -1,7 +1,5 @@
 """A SessionCache shares only what is committed, and invalidates when a transaction has ended."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What programs see of our types: typed_program.py uses every public method."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

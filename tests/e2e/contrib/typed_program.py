@@ -1,7 +1,5 @@
 """Uses every public method of the clients and of the adapters, for test_types.py. It is never run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 There is no kubelet, so no container runs. A thread reports each pod as ready in its place.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

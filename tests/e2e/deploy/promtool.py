@@ -1,7 +1,5 @@
 """Evaluates the chart's alerts and queries with promtool."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Renders the manifests and the Helm chart, and finds out what a pod of them would be told."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Validates objects against the schemas of Kubernetes and of the Prometheus operator."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Sequence

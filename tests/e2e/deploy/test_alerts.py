@@ -1,7 +1,5 @@
 """Prometheus evaluates the alerts for an hour of made-up samples, one a minute."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

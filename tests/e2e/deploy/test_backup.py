@@ -1,7 +1,5 @@
 """The chart's scheduled backup: its command against a real node."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

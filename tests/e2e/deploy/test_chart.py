@@ -1,7 +1,5 @@
 """The Helm chart: what it has in common with the manifests, and what it does with values."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The script with which a release packages the Helm chart."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

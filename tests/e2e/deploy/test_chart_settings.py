@@ -1,7 +1,5 @@
 """The chart refuses the settings that a node refuses, and no others."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -3,8 +3,6 @@
 A container is a process in a network namespace, with the image's environment and its own /etc/hosts.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The followers of a database in the Helm chart, and their alerts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

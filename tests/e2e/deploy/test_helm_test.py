@@ -1,7 +1,5 @@
 """The pod of `helm test`: its command against real nodes, and its way through the network policies."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

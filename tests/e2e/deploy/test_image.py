@@ -1,7 +1,5 @@
 """What the image and the environments of the Makefile are made with."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

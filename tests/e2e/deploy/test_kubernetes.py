@@ -1,7 +1,5 @@
 """The manifests and the Helm chart: valid by the API's own schemas, and consistent with the code."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What docs/operations/monitoring.md needs of the manifests and the Helm chart."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

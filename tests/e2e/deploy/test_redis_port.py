@@ -1,7 +1,5 @@
 """One value of the chart, or one component, opens the Redis port to the clients of the gRPC port."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The chart's values for regions."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

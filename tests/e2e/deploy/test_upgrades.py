@@ -3,8 +3,6 @@
 All are parts of one test, so that parallel workers do not each start a control plane.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Callable

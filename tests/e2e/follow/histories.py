@@ -1,7 +1,5 @@
 """Random schemas, transactions and migrations, beside `cached` functions on the mapping's templates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from datetime import date

@@ -1,7 +1,5 @@
 """Followers in threads."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

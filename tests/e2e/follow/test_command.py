@@ -1,7 +1,5 @@
 """The command `follow`, and the advice of its --check."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

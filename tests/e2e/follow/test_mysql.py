@@ -1,7 +1,5 @@
 """Followers in threads, between a real MySQL or MariaDB and a real node."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Followers in threads, between a real PostgreSQL and a real node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tenants that come and go while a follower runs, with each kind of database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

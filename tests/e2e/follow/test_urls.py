@@ -1,7 +1,5 @@
 """URLs as Django, SQLAlchemy and Prisma write them."""
 
-from __future__ import annotations
-
 import pytest
 from psycopg2.extensions import parse_dsn
 

@@ -1,7 +1,5 @@
 """What servers, sources and clusters have, in one form that can be compared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

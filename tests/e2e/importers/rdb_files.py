@@ -1,7 +1,5 @@
 """The sample RDB files, and functions that read them."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Redis, Valkey and memcached as real processes, and one of everything to import."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """The file of a shard that was receiving slots."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

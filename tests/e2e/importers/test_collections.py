@@ -1,7 +1,5 @@
 """Hashes, lists, sets and sorted sets of real servers, by DUMP and from their files, into a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An import into a real node, which services use meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

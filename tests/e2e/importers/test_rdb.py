@@ -1,7 +1,5 @@
 """RDB files that real servers have written, whole and damaged. `write_sample` has made them."""
 
-from __future__ import annotations
-
 import io
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Values that are written by hand: of old servers, damaged, or too large."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 

@@ -1,7 +1,5 @@
 """Files as operators get them, and AOFs, which a server has to load."""
 
-from __future__ import annotations
-
 import gzip
 import secrets
 import shlex

@@ -1,7 +1,5 @@
 """Running servers of Redis and Valkey."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import islice
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writes an RDB file for the tests: `python -m tests.e2e.importers.write_sample PROGRAM NAME`."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

@@ -4,8 +4,6 @@ It knows what deploy/monitoring/dashboard.json uses: the grid, the panels `stat`
 bounds, stacking and legends. Other kinds and units are errors.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """The page about the cluster: its report, and how a browser shows it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

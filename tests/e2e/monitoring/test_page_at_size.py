@@ -1,7 +1,5 @@
 """The status page with many namespaces, and while it refreshes, is reloaded, and loses nodes."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The page's banner and warnings, and `cacheservice status`, while nodes stop, die and hang."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The status page with names that are long, many or hard to see, and its links."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import AsyncExitStack

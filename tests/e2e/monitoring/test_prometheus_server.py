@@ -1,7 +1,5 @@
 """A real Prometheus scrapes a real cluster, and evaluates the dashboard and the alerts."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Checks a page at the widths of a desktop, a tablet and a phone."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A cluster with a second region, and how the entries of the tables are written to it and read from it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import reprlib

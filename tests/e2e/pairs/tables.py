@@ -1,7 +1,5 @@
 """The kinds of entries, and the rules of namespaces. Each row goes through all carriers of test_pairs.py."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple

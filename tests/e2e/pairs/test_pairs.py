@@ -3,8 +3,6 @@
 One cluster holds all pairs of tables.py at once. A carrier does its work, and says what must then be there.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from base64 import b64decode

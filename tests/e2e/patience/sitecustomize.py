@@ -4,8 +4,6 @@ Python runs this file at startup if its folder is on PYTHONPATH. Modules are cha
 so programs that do not use them start as fast as ever.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader

@@ -1,7 +1,5 @@
 """A round-robin TCP load balancer without health checks, in threads of the test's process."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Installs the third-party clients of programs/ from their packages."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

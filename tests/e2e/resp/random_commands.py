@@ -6,8 +6,6 @@ preceded by that number. `<a b>` occurs 60 times. A word in lower case stands fo
 The values avoid the differences that docs/reference/redis-commands.md lists.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import cycle
 from random import Random

@@ -1,7 +1,5 @@
 """Random pipelines of all commands on keys get the same bytes from a cluster as from Valkey."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ for each round: the client's name, and "ok", "wrong" or "failed". `pytest -s` sh
 Before that, cluster clients check that they see each of 50 keys once.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -4,8 +4,6 @@ CI kills one node. With SOAK, each kind of fault happens repeatedly, to nodes wi
 `pytest -s` prints the counts.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The first step of docs/guides/replacing-redis.md: its settings, behind its configuration of HAProxy."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

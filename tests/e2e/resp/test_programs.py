@@ -4,8 +4,6 @@ Each folder of programs/ has pinned dependencies and one source file, which take
 and checks its own results. Many libraries swallow errors, so the balancer also records every error reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

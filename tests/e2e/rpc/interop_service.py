@@ -3,8 +3,6 @@
 Its messages are those of grpc/testing/messages.proto that these tests need.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator

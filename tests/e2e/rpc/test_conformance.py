@@ -3,8 +3,6 @@
 RFC 9113, which has replaced RFC 7540, requires less of a server in places.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

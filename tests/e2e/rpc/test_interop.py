@@ -3,8 +3,6 @@
 It lacks those with compressed messages, which grpcio plays here, or a client that sends single frames.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import os

@@ -1,7 +1,5 @@
 """Lets accidents hit real nodes, and prints a Markdown table. Exits with 1 if a bound is missed."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

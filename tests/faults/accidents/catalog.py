@@ -1,7 +1,5 @@
 """The accidents, and what each may cost."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

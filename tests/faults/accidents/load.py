@@ -1,7 +1,5 @@
 """The clients' steady load. A probe writes a value and reads it, and fails if either call does."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque

@@ -1,7 +1,5 @@
 """What the history of an accident shows, and which bounds it misses."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Fills a cluster, lets one accident hit it under load, and waits until it has healed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, closing

@@ -6,8 +6,6 @@ Each row is updated once, so that no later update hides a stale entry, and is lo
 entries are checked whenever the follower reports no lag, so that the flush after a kill hides few of them.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -1,7 +1,5 @@
 """The database of `fresh` and `fresh_race`. The key "TABLE:ID" stands for a row, which is OLD or NEW."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ checked as soon as its window has ended. Loaders never ask the primary. A tenth 
 same faults in a namespace without settle_seconds. Fails unless only this control has stale entries.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -4,8 +4,6 @@ Workers import this module. Run as a program, it sends the jobs, and repeats eac
 JOB_QUEUE has the fields of `Setup` as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -7,8 +7,6 @@ is killed, the primary first and then the others in turn, and started again afte
 it was accepted, and has not run although new workers have had the time to redeliver it.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -6,8 +6,6 @@ Checks that every acknowledged increment is there, on each copy, and that no nod
 Shows what the join adds to the latency of other keys.
 """
 
-from __future__ import annotations
-
 import argparse
 import threading
 import time

@@ -1,7 +1,5 @@
 """What clients wrote and what each region served, and the check that no replaced value is among that."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The main rules of replication between regions, each switched off. Some story must then fail."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cacheservice.node.outbox_records import OutboxRecord

@@ -1,7 +1,5 @@
 """A simulated cluster that has peers, and its links to them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextvars import Context

@@ -1,7 +1,5 @@
 """Faults in and between regions, and the promises that must hold during and after them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Clients in all regions that share their keys."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A parameter has the same value or error, whether or not its conversion by Typer is skipped."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

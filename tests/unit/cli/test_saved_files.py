@@ -1,7 +1,5 @@
 """Every file in TOML is read as editors save it, and its patterns are remarked on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Mistakes in settings are reported with their flag, variable or file, and with what is valid."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

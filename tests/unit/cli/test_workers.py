@@ -1,7 +1,5 @@
 """What each worker of `serve --workers N` is told."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An application that has set up an OpenTelemetry SDK, or will."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """A node that compresses, and values for it."""
 
-from __future__ import annotations
-
 from cacheservice.node.operations import Set
 from cacheservice.node.shard import writing
 from cacheservice.node.shard.compression import train_inline

@@ -1,7 +1,5 @@
 """A node in this process, and a client of it, which reaches it in one of several ways."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Prefer constructor arguments, a relay, or a scripted node.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Makes a node's invalidations slow, or lets them fail."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

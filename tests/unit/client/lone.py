@@ -1,7 +1,5 @@
 """Makes a blocking caller take the short way, which otherwise depends on the time since its last call."""
 
-from __future__ import annotations
-
 from math import inf
 from time import monotonic
 from typing import Any

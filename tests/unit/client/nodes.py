@@ -1,7 +1,5 @@
 """Nodes for the tests of a client: real ones in this process, and scripted ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A database that counts its calls, and clients that load from it through a real server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Nodes that the tests play."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

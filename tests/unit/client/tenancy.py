@@ -1,7 +1,5 @@
 """The tenants of an application in tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

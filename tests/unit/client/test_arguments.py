@@ -1,7 +1,5 @@
 """Arguments as people pass them: each works, or the error names it and what it takes."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

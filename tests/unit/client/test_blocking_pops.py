@@ -1,7 +1,5 @@
 """Pops with a timeout: through both clients, and through generated stubs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

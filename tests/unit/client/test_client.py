@@ -1,7 +1,5 @@
 """The client against real servers in this process: direct and by proxy, in plaintext and over TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """Values other than bytes: the codecs, and the clients that use them, against a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Arguments of collections as people pass them: each works, or the error names it and what it takes."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Every way of loading gives a value about a day, and nothing else does."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

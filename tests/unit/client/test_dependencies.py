@@ -1,7 +1,5 @@
 """The client works without the extra `server`, which the tests' environment always has."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Repeats of invalidations in the Python clients; clients/conformance has the scenarios for all languages."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

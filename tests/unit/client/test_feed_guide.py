@@ -1,7 +1,5 @@
 """The example clients/examples/social_feed.py shows a page whatever happens to the cache."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

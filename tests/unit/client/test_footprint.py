@@ -1,7 +1,5 @@
 """What a client holds for each node of its cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.client import Client, NearCache

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from scripts.write_sync_client import FILE, source

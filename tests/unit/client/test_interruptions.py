@@ -1,7 +1,5 @@
 """A pop, a wait for a message or a scan that is interrupted loses nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

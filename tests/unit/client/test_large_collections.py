@@ -1,7 +1,5 @@
 """Collections that exceed a page, a message or what one operation may do, through stubs and the client."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A node removes elements of a list only if the response that has them can be sent."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

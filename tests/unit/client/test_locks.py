@@ -1,7 +1,5 @@
 """Locks against a real shard in virtual time, with lost responses; and through both clients."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The client's reads from its own zone, against real nodes in two zones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Trio and Curio step through coroutines while no asyncio loop runs. So do these tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

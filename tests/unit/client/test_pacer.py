@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.client.pacer import Pacer, batch_size

@@ -1,7 +1,5 @@
 """Read-through with a near cache or from the nearest replica, as docs/operations/monitoring.md recommends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The exception of a signal handler reaches the caller, whatever its class."""
 
-from __future__ import annotations
-
 import errno
 import pickle
 import signal

@@ -1,7 +1,5 @@
 """Invalidation and scans by the client, against real servers in this process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

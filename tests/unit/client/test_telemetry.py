@@ -1,7 +1,5 @@
 """What an application's OpenTelemetry SDK gets to see of its clients, against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from inspect import getmembers, iscoroutinefunction

@@ -1,7 +1,5 @@
 """When clients record telemetry: with and without an SDK, if it is set up late, and from threads."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack

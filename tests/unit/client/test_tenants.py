@@ -1,7 +1,5 @@
 """What the conformance suite cannot see of a view with tenants."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect

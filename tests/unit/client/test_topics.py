@@ -1,7 +1,5 @@
 """Topics by way of both clients, at real nodes in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """What a client takes from a topology."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast

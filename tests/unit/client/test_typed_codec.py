@@ -1,7 +1,5 @@
 """PydanticCodec returns the value that was written, or refuses."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field, make_dataclass

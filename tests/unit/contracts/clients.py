@@ -1,7 +1,5 @@
 """Clients of both kinds, whose objects for collections look alike to a test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Sorted sets, hashes, lists and sets, as both clients have them, on a cluster of two nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

@@ -1,7 +1,5 @@
 """What every eviction policy must do, beside choosing well."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 from random import Random

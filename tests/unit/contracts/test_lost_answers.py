@@ -1,7 +1,5 @@
 """Writes of collections that a node has made, but whose answers were lost with the connection to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, closing, suppress

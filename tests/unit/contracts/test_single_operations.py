@@ -1,7 +1,5 @@
 """What every client does with operations on one key, however it reaches the node that owns it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

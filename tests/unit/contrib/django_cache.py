@@ -1,7 +1,5 @@
 """Builds the Django backend for a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cacheservice.contrib.django import CacheServiceCache

@@ -1,7 +1,5 @@
 """Builds a dogpile.cache region for a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dogpile.cache import CacheRegion, make_region

@@ -1,7 +1,5 @@
 """Cached functions that enclose objects of SQLAlchemy or Starlette. Django's are in tenant_site.py."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterator
 

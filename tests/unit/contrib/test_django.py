@@ -1,7 +1,5 @@
 """What Django's own tests leave out (test_django_suite.py): processes, failures, and whose keys are whose."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The system checks of the Django backend."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.commands import run

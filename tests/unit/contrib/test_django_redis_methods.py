@@ -1,7 +1,5 @@
 """django-redis's additional methods. Tests with `make` pass with django-redis 7.0 too, unless they say so."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

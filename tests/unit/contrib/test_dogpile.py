@@ -1,7 +1,5 @@
 """What dogpile.cache's own tests leave out (test_dogpile_suite.py): failures, forks, and other processes."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

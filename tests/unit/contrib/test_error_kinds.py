@@ -1,7 +1,5 @@
 """The adapters give an old value only for an outage, also if the operator has set stale_if_error_seconds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

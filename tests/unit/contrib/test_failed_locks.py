@@ -1,7 +1,5 @@
 """Blocking locks, and those of the adapters, while a node refuses calls."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An adapter that hides a failed write makes up for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each write of each adapter, under each failure: no other key changes, and no old value stays unseen."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """What the conformance suite in clients/conformance/responses cannot see of the gRPC interceptors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """A process that may not live to repeat a failed deletion gets the error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 

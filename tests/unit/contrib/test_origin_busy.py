@@ -1,7 +1,5 @@
 """What the adapters do while their origin has no free permit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

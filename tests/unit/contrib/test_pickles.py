@@ -1,7 +1,5 @@
 """Django and dogpile.cache run no code that another writer has put into the cache."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import zlib

@@ -1,7 +1,5 @@
 """A refused load is a 503 wherever a web application raises it, and any other exception remains a 500."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Tenants in the adapters for frameworks."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """An entry that an adapter cannot read is missing for its calls."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Each sentence of advice is checked against a replay in which its change is made."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from random import Random
 

@@ -1,7 +1,5 @@
 """The words for calls that ran without the cache."""
 
-from __future__ import annotations
-
 import re
 
 from cacheservice.driver.v1 import driver_pb2

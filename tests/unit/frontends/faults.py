@@ -1,7 +1,5 @@
 """Faults of a front end at moments that no caller can choose."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Many callers read one key, through each front end."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """After a stall, a node executes nothing from connections that are already closed."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """One member, whose events and outputs a test exchanges by hand."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """The state machine by itself: each event, and what comes of it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from random import Random

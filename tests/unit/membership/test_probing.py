@@ -1,7 +1,5 @@
 """Probes and suspicion: how a member finds out that another one is dead, or was suspected wrongly."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from cacheservice.membership import Member, State

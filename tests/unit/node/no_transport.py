@@ -1,7 +1,5 @@
 """A node without peers."""
 
-from __future__ import annotations
-
 from cacheservice.node.cluster.peers import ClusterView
 from cacheservice.node.node import Node
 from cacheservice.ring import Ring, RingMember

@@ -1,7 +1,5 @@
 """Real nodes in virtual time. They call each other directly, and the test takes the place of gossip."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from itertools import count

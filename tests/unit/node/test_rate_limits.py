@@ -1,7 +1,5 @@
 """GCRA, compared with a token bucket that counts in fractions."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 from math import ceil, floor
 

@@ -1,7 +1,5 @@
 """Opens data folders, and writes snapshots into them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

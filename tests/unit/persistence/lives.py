@@ -1,7 +1,5 @@
 """A node's process as far as its files are concerned: without a network, so that it can run very often."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """In-process nodes with a data folder: their snapshots, and what they leave after a crash."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What keeps an entry out that is read from a snapshot while the node serves."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from random import Random
 

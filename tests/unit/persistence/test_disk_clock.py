@@ -1,7 +1,5 @@
 """Across restarts, an expired entry does not return, and the wall clock measures only reboots."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import AsyncIterator

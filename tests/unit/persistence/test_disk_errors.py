@@ -1,7 +1,5 @@
 """Each call that a node makes on its files fails in turn, with each error. Nothing that was there is lost."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """With `journal = "write"`, an entry that has left the memory does not return: it may have missed writes."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

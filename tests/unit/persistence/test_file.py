@@ -1,7 +1,5 @@
 """The format of snapshots: what was written can be read, and nothing else is taken for it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from random import Random

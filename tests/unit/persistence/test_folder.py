@@ -1,7 +1,5 @@
 """Which snapshots are kept, and what happens when one cannot be written."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import multiprocessing

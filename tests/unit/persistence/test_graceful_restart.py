@@ -1,7 +1,5 @@
 """A node with real files restarts gracefully. Only its final snapshot spares it a full handoff."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ASYNC240  (nothing else runs while a test looks at files)
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """A node in this process that keeps a journal, and others that start from what is on its disk."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import resource

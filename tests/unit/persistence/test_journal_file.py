@@ -1,7 +1,5 @@
 """The format of journals: everything before a torn end counts, and nothing after it."""
 
-from __future__ import annotations
-
 import resource
 import struct
 import tracemalloc

@@ -1,7 +1,5 @@
 """A vote survives a restart, and vouches only for the files that were beside it."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

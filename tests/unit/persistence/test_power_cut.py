@@ -1,7 +1,5 @@
 """After a power cut, a disk has only what was synced. A process that is killed leaves everything behind."""
 
-from __future__ import annotations
-
 import os
 from contextlib import AsyncExitStack
 from pathlib import Path

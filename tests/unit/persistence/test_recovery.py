@@ -1,7 +1,5 @@
 """What a node writes down, and what another process on another machine makes of it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from math import inf

@@ -1,7 +1,5 @@
 """A node in this process that writes snapshots and restores them."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import threading

@@ -1,7 +1,5 @@
 """Versions are fencing tokens, so they must grow across a restart, whatever the wall clock does."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

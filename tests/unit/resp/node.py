@@ -1,7 +1,5 @@
 """Runs Redis commands on a shard, without a network."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

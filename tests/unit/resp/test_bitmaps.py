@@ -1,7 +1,5 @@
 """Bitmaps that are larger than those of the comparison with Valkey."""
 
-from __future__ import annotations
-
 from cacheservice.resp.bitmaps import STEP_BYTES
 from tests.unit.resp.node import Node
 

@@ -1,7 +1,5 @@
 """The properties of collection commands that a comparison with Valkey cannot show."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

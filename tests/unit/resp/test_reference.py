@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from scripts.write_redis_commands import PAGE, page
 
 

@@ -1,7 +1,5 @@
 """String commands that Valkey lacks, or whose compiled code could differ from the interpreted one."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.resp.node import Node

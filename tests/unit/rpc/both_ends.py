@@ -1,7 +1,5 @@
 """A client's and a server's connection, wired together in memory, and a notary who reads what goes on."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

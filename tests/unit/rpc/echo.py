@@ -1,7 +1,5 @@
 """A Server whose method answers each message with itself, and what its tests need beside."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

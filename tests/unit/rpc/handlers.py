@@ -1,7 +1,5 @@
 """Helpers for tests that reach into the builtin server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A servicer with methods of every kind, and clients that call them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """A client that sends whatever bytes a test wants to a server on a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

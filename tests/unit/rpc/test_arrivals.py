@@ -1,7 +1,5 @@
 """How long requests have waited that are read from a busy event loop, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """What requests and answers count for while they are at work, and who waits for whom."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

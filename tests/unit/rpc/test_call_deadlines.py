@@ -1,7 +1,5 @@
 """How calls end early: at their deadline, when the caller goes, and when the node stops."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Calls of servicers' methods: what their callers get; called by grpcio's client."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Any

@@ -1,7 +1,5 @@
 """Clients of grpcio move to a new connection when theirs is old, and no call fails for it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

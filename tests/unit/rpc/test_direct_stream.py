@@ -1,7 +1,5 @@
 """Streams: how much is begun, and how they end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

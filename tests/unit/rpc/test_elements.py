@@ -1,7 +1,5 @@
 """Messages that say more than their bytes let expect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """In which order calls begin, and which are refused, in virtual time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Messages with a large value are parsed without copying it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Streams with many requests take turns, and those with few do not wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

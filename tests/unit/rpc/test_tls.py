@@ -1,7 +1,5 @@
 """TLS on accepted connections, against callers that speak it through the standard library."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

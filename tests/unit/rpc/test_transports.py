@@ -1,7 +1,5 @@
 """The contract of rpc.server.Server, for both implementations; and clusters with nodes of both kinds."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Unary calls that arrive in one read. The fuzzer's target "calls" compares them with those in pieces."""
 
-from __future__ import annotations
-
 from cacheservice.rpc.http2.frames import Setting, settings, window_update
 from tests.fuzz.calls import Served, call
 

@@ -1,7 +1,5 @@
 """One side of a connection, for tests of what the other side may send."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

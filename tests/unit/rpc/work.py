@@ -1,7 +1,5 @@
 """Scripted work for direct streams."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

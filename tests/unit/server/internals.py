@@ -3,8 +3,6 @@
 Prefer settings, a relay, or what the node reports (see reports.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Starts a node that tries to join, and finds out why it is refused."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

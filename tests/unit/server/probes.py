@@ -1,7 +1,5 @@
 """Valid requests of each rpc that applications may call. test_disclosure.py checks that none is missing."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from google.protobuf.descriptor import MethodDescriptor

@@ -1,7 +1,5 @@
 """What a node tells about itself through its public services."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import grpc

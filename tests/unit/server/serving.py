@@ -1,7 +1,5 @@
 """Shorthands for serving RPC methods, or whole nodes of a LocalCluster, on the test's event loop."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Whole nodes that are cut off, or whose settings differ."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice import Client

@@ -1,7 +1,5 @@
 """A write of many megabytes to a collection arrives intact, and nodes keep few copies of it on the way."""
 
-from __future__ import annotations
-
 import tracemalloc
 from contextlib import AsyncExitStack
 from random import Random

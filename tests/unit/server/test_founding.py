@@ -1,7 +1,5 @@
 """A node with an empty folder does not begin journaled or strict keys anew while their holders are away."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

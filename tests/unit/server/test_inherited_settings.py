@@ -1,7 +1,5 @@
 """A namespace inherits every setting that it leaves out from the top level."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

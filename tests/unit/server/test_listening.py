@@ -1,7 +1,5 @@
 """The port of a whole node, and who comes to it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """What probes and load balancers are told of a node, from its first socket to its last answer."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

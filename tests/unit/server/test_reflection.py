@@ -1,7 +1,5 @@
 """Reflection, beyond what grpcurl asks of it."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import grpc

@@ -1,7 +1,5 @@
 """A node that others refuse does not serve beside them; one that nobody answers does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """The link between regions: its bounds, its credentials, and what operators see of it."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Settings of regions that a node refuses, and what it says."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

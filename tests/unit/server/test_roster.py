@@ -1,7 +1,5 @@
 """Which nodes a cluster lacks, after a series of terms. Each letter is a node."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.server.diagnostics.roster import Roster

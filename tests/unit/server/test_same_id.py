@@ -1,7 +1,5 @@
 """Two processes with one node id: the one that started first stays, and no entry is lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

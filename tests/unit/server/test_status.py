@@ -1,7 +1,5 @@
 """The rpc Status, the gauges and the log of real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

@@ -1,7 +1,5 @@
 """Nodes that talk TLS, in this process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """What a node accepts as a report of uncached calls, and where it shows it."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Reports calls that ran without the cache, as a client library does."""
 
-from __future__ import annotations
-
 import grpc
 
 from cacheservice.driver.v1 import driver_pb2, driver_pb2_grpc

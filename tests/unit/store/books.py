@@ -1,7 +1,5 @@
 """Checks the bookkeeping of a store: its segments, sizes and indexes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cacheservice.store import Store, tags_of

@@ -1,7 +1,5 @@
 """Helpers for tests that build entries."""
 
-from __future__ import annotations
-
 from cacheservice.store import Entry
 from cacheservice.store.record import fields_of
 

@@ -1,7 +1,5 @@
 """An eviction policy with keys in the place of slots, so that tests can say what they mean."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 

@@ -1,7 +1,5 @@
 """The store's structures once more, without a thought for speed: models to compare the real ones with."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from itertools import count

@@ -1,7 +1,5 @@
 """Invalidates the entries of a bare store, and yields the keys and tags that each step has removed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from cacheservice.store import PartitionedStore, Store, source_version_of, tags_of

@@ -1,7 +1,5 @@
 """Partitions that evict pay for all else within max_memory, and the others never do."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

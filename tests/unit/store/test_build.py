@@ -1,7 +1,5 @@
 """What the compiler has made of the store, and of all that is compiled with it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

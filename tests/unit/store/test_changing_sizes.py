@@ -1,7 +1,5 @@
 """Eviction keeps its order, and refuses no write, when the sizes of values change."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """The form of compressed values."""
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The estimate for other amounts of memory, beside stores that really have them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

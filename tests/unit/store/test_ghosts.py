@@ -1,7 +1,5 @@
 """The memory of keys given up, beside an exact one. Fingerprints are fixed, so every figure here is too."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """How well the store chooses, beside other implementations of the same policies."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, MutableMapping, Sequence
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """No way of reading a store returns an entry that awaits its sweep."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

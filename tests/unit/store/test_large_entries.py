@@ -1,7 +1,5 @@
 """Entries that refer to large contents, and memory that is set aside for them."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.store import Entry, LargeEntry, Store, pack, pack_plain

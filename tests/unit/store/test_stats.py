@@ -1,7 +1,5 @@
 """Samples of a store's entries, and the walk in small batches."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.store import Entry, Store, pack

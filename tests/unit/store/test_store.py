@@ -1,7 +1,5 @@
 """The store: limits, eviction, expiry, scans and invalidation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count, islice
 from random import Random

@@ -1,7 +1,5 @@
 """The store beside a dict: whatever happens, both hold the same."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import islice
 from random import Random

@@ -1,7 +1,5 @@
 """Listing by stripes, while segments are split and merged."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The filter of a store's tags, against a Counter."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """What cannot be loaded again is evicted last, within its share."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

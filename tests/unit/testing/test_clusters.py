@@ -1,7 +1,5 @@
 """LocalCluster and ProcessCluster, used as docs/guides/testing.md describes."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import sys

@@ -1,7 +1,5 @@
 """An eager future calls back at once only for a result that nobody awaits, and in each caller's context."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextvars import Context

@@ -1,7 +1,5 @@
 """Shielding that behaves alike in all versions of Python."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 

@@ -1,7 +1,5 @@
 """Ids are told from the names of namespaces."""
 
-from __future__ import annotations
-
 from random import Random
 from string import ascii_letters, ascii_lowercase, digits
 

@@ -1,7 +1,5 @@
 """A NameSet is a set, and its memory has a bound."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import chain
 from random import Random

@@ -1,7 +1,5 @@
 """Patterns and foreign placeholders are told from ordinary prefixes and templates."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.util.patterns import namespace_warning, prefix_warning, template_warning

@@ -1,7 +1,5 @@
 """Items that are prepared while the caller is busy."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """The scheduler, on a clock that moves only by what the tests spend."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Which bytes count as the text of a file."""
 
-from __future__ import annotations
-
 import gzip
 
 import pytest

@@ -1,7 +1,5 @@
 """Periodic work wakes the process together, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """What a flat request means, written with protobuf's objects: the batch that has just this operation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cacheservice.driver.v1 import driver_pb2

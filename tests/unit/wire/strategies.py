@@ -1,7 +1,5 @@
 """Hypothesis strategies for the fields of flat messages."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 

@@ -1,7 +1,5 @@
 """Flat messages are read and written without protobuf, and must be exactly its messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The flat messages between nodes must be exactly those of protobuf."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

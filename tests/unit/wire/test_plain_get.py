@@ -1,7 +1,5 @@
 """The messages of a plain Get are read and written as protobuf does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import given

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import grpc
 import pytest
 from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo

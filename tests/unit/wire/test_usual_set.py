@@ -1,7 +1,5 @@
 """The messages of a usual Set are read and written as protobuf does."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

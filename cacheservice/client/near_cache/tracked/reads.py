@@ -1,7 +1,5 @@
 """Reads through a near cache whose node tracks them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Any

@@ -1,7 +1,5 @@
 """Decides which results of tracked reads may be kept: those that no change can have overtaken."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager

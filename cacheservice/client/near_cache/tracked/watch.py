@@ -1,7 +1,5 @@
 """Drops the copies whose changes the nodes report on the Exchange streams. See server/tracking."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 PUBSUB NUMSUB already counts the whole cluster, so GLIDE, which adds the nodes' answers, reports a multiple.
 """
 
-from __future__ import annotations
-
 from binascii import crc_hqx
 
 from cacheservice.frontends.resp.connection import Connection

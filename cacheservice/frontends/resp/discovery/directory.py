@@ -6,8 +6,6 @@ from when it joins the ring until it drains or is suspected. Jedis is told of no
 them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from collections import Counter

@@ -3,8 +3,6 @@
 In cluster mode they refuse other databases and commands on unrelated keys, so a working program would break.
 """
 
-from __future__ import annotations
-
 from cacheservice.frontends.resp.connection import Connection
 from cacheservice.frontends.resp.tracking import Tracking
 

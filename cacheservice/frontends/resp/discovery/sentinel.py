@@ -7,8 +7,6 @@ name. These channels are not topics: they need no right, and a PUBLISH does not 
 StackExchange.Redis cannot use a node as a Sentinel, so its `serviceName` must be removed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """A replica's copies of the records in its primaries' outboxes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ A node's outbox has the records of the keys whose primary it is, and all records
 warming. Times are readings of `Clock.now_ms`, and sizes are in bytes.
 """
 
-from __future__ import annotations
-
 from asyncio import Event
 from collections.abc import Collection, Sequence
 from typing import Final

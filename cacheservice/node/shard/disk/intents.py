@@ -4,8 +4,6 @@ They are recorded before a change is acknowledged, like the write-intent bitmap 
 can leave out the outdated entries. `cacheservice.persistence.intent_log` maps their buffer to a file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from struct import Struct
 from typing import Final

@@ -4,8 +4,6 @@ The shard adds a record for each change in a journaled namespace. `cacheservice.
 records with group commit. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Chooses the names, out of any number, that get a row of their own in a table of fixed size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ time, which has the same effect as a decay of earlier ones: Cormode, Shkapenyuk,
 decay", ICDE 2009.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from heapq import nlargest
 from math import exp

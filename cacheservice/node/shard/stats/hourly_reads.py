@@ -3,8 +3,6 @@
 Past hours are packed as bytes, which take a third of the memory.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from operator import itemgetter

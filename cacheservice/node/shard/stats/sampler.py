@@ -1,7 +1,5 @@
 """Samples operations for statistics, at a rate that adapts to the load."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

@@ -4,8 +4,6 @@ Space-Saving: Metwally, Agrawal and El Abbadi, "Efficient computation of frequen
 streams", ICDT 2005. Here each occurrence has a weight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heapify, heappush, heapreplace
 

@@ -1,7 +1,5 @@
 """Counts reads, writes, deletions and the load time saved by hits, per namespace and per caller."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar

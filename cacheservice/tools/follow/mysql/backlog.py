@@ -1,7 +1,5 @@
 """Turns the binary log into invalidations, and holds them until their transactions are visible."""
 
-from __future__ import annotations
-
 import logging
 import re
 import time

@@ -1,7 +1,5 @@
 """Reads the server's settings and the mapped tables' definitions, and finds their problems."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tells from a table's columns before and after a migration whether its values have changed. No I/O."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

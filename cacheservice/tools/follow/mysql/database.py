@@ -1,7 +1,5 @@
 """The two connections to the server: one for queries, and one that receives the binary log."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -3,8 +3,6 @@
 An event here is its header of 19 bytes and its body, without a checksum.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from io import BytesIO

@@ -1,7 +1,5 @@
 """Follows the binary log of MySQL or MariaDB from its end. The server keeps nothing for the follower."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import closing, contextmanager

@@ -3,8 +3,6 @@
 The catalog omits those in which the follower has no rights. The log shows them with their first write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -14,8 +14,6 @@ and the log names the missing one:
 If a definition was created with `sql_log_bin = 0`, the first flush that it causes can come six seconds late.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import defaultdict

@@ -3,8 +3,6 @@
 mysql-replication reads the table maps. It cannot skip a column of a row, so rows are read here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import UTC, date, datetime
 from functools import partial

@@ -4,8 +4,6 @@ It knows the statements that leave rows alone, and takes any other one for a cha
 its place: it reads neither REPLACE, RENAME TABLE, most clauses for partitions, nor executable comments.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from functools import partial

@@ -1,7 +1,5 @@
 """Reads the rows of information_schema for one table after another, with few queries for many tenants."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Turns the change stream into invalidations, and holds them until their transactions are visible. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ The view pg_publication_tables and the function pg_partition_tree would be short
 migration of one table would hold up the invalidations of all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

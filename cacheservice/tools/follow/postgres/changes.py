@@ -1,7 +1,5 @@
 """Finds the tables that have appeared, or whose definitions have changed, at a cost that has a bound."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ PostgreSQL refuses UPDATE and DELETE on a published table whose replica identity
 that is not published. No statement here leads to that state, even if the ones before it have failed.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The two connections to PostgreSQL: one for queries, and one that owns a temporary replication slot."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Follows PostgreSQL through a temporary slot, and watches the catalog, because DDL has no messages."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import time

@@ -1,7 +1,5 @@
 """Reads which values the mapped columns can have, for flushes and the sample of the cache's keys."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parses version 1 of pgoutput: "Logical Replication Message Formats" in PostgreSQL's manual."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from struct import Struct, unpack_from
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Builds h2spec so that its requests are gRPC calls; see grpc.go."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

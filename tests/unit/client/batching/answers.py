@@ -1,7 +1,5 @@
 """Answers for scripted nodes: success, an error, or a broken stream."""
 
-from __future__ import annotations
-
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import CacheServiceError, Unavailable
 from cacheservice.v1 import cache_pb2 as pb

@@ -1,7 +1,5 @@
 """Holds requests back on their way to a node, and delivers them late."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Abandoned writes outlast a client's connections: those of one `asyncio.run`, and those before a fork."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

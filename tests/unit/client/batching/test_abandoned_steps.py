@@ -1,7 +1,5 @@
 """A call of several steps that is given up must not undo a later write."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

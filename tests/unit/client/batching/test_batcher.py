@@ -1,7 +1,5 @@
 """What waits for one node: what leaves together, and in which order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Loads whose nodes are too busy for a moment to hear what has become of them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A load balancer cuts a connection in the midst of a call: batches and unary calls fare alike."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

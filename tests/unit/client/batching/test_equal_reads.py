@@ -1,7 +1,5 @@
 """Equal reads that wait for the same message are one row."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack

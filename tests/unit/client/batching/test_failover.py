@@ -1,7 +1,5 @@
 """What a client does when a node fails, hangs, leaves or comes back."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import AsyncExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """Retries, failover and abandoned writes of callers that are alone, whose first attempt is a flat message."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """What must not be done twice: increments and conditional writes whose batch a node does not answer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A node that gives no answer costs its own keys, and not the others of the same call."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

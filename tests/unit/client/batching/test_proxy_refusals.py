@@ -1,7 +1,5 @@
 """Behind a proxy, what a node says it has not done is sent again through the same address."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 

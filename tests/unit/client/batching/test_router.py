@@ -1,7 +1,5 @@
 """The client's batches: which node they go to, in which order, and for how long."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -1,7 +1,5 @@
 """A node that is slow with its handshakes gets one attempt from each caller, however many calls time out."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """In-process nodes, and clients with a near cache."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager

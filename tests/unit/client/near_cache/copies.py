@@ -1,7 +1,5 @@
 """The store of a tracked near cache, with a manual clock and without a client."""
 
-from __future__ import annotations
-
 from cacheservice.client.near_cache.tracked.store import TrackedStore
 
 FOR_EVER = 1e12

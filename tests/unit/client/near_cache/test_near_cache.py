@@ -1,7 +1,5 @@
 """The client's near cache, against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """Sorted sets, hashes, lists and sets in the near cache, against real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack

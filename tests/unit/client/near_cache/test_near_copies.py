@@ -1,7 +1,5 @@
 """What a near cache keeps and serves, beside a naive cluster whose messages come late, or not at all."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

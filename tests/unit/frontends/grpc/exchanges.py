@@ -1,7 +1,5 @@
 """Sends batches on an Exchange stream, and serves them with delays."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """CacheService over a real gateway and a node without keys, whose remote owners a test plays."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

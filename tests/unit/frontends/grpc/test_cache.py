@@ -1,7 +1,5 @@
 """The public contract over a real connection to one node."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

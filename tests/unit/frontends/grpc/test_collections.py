@@ -1,7 +1,5 @@
 """CollectionService on a cluster of two nodes, called by stubs at one of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

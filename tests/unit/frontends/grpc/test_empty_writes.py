@@ -1,7 +1,5 @@
 """A batch that writes nothing succeeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.driver.v1 import driver_pb2

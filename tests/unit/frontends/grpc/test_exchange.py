@@ -1,7 +1,5 @@
 """Exchange over a real connection."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

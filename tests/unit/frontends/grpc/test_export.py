@@ -1,7 +1,5 @@
 """Exports from real servers in this process."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """A flat request has the result and the effect of the batch with its operation."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

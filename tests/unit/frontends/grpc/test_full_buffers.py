@@ -1,7 +1,5 @@
 """A node whose buffers are exhausted refuses large responses, but never those to writes that it has made."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import grpc

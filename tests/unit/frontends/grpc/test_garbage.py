@@ -1,7 +1,5 @@
 """Requests that fail leave no values to the garbage collector, which counts objects and not bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Iterator

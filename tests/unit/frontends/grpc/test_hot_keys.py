@@ -1,7 +1,5 @@
 """Which keys are hot, over real connections."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

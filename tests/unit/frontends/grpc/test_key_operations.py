@@ -1,7 +1,5 @@
 """Batches of single operations on Exchange: their results, errors and bounds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Leases over real connections, to the owner itself and through a node that is none."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Reads that a replica nearby may answer, over real connections to nodes in two zones."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

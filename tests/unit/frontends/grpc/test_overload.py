@@ -1,7 +1,5 @@
 """What happens beyond the limit of requests in flight."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Large collections that leave and enter real servers in pieces: uploads, scans, exports, backups, copies."""
 
-from __future__ import annotations
-
 import io
 from base64 import urlsafe_b64encode
 from contextlib import AsyncExitStack

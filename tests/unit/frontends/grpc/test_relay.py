@@ -1,7 +1,5 @@
 """AdminService/Relay: a node asks another one for its caller."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 import grpc

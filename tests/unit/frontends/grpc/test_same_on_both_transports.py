@@ -1,7 +1,5 @@
 """The same unary calls have the same responses, trailers and metrics with either gRPC server."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

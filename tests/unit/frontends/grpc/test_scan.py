@@ -1,7 +1,5 @@
 """Scans while nodes come and go: what is there all the time is listed once."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """InvalidateTag, InvalidatePrefix, Scan and what Stats tells of the store, over a real connection."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

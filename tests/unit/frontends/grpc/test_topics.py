@@ -1,7 +1,5 @@
 """TopicService over real connections, by grpcio's stubs: nodes in this process."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

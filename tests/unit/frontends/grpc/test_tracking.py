@@ -1,7 +1,5 @@
 """Reports of changes on a stream whose caller is behind."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Unary calls that arrive together share the work of a node, as the keys of a batch do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack

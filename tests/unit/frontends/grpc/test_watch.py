@@ -1,7 +1,5 @@
 """Watch over real connections: one node's events, those of all, slow readers, and ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack

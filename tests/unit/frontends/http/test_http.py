@@ -1,7 +1,5 @@
 """The HTTP port, with clients that mean well and others."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Prometheus' own parser reads back what is written."""
 
-from __future__ import annotations
-
 import asyncio
 from time import thread_time_ns
 

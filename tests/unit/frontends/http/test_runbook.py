@@ -1,7 +1,5 @@
 """The copy of the runbook that nodes serve."""
 
-from __future__ import annotations
-
 import re
 
 from scripts.write_runbook import PAGE, page

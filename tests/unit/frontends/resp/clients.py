@@ -1,7 +1,5 @@
 """A minimal Redis client for tests, which hides nothing and retries nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Blocking pops. The expected replies are those of Redis 8.8 and Valkey 9.1."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Redis and gRPC clients share collections. tests/e2e/resp compares the commands' replies with Valkey's."""
 
-from __future__ import annotations
-
 from cacheservice import Client
 from cacheservice.keys import to_text
 from tests.unit.frontends.resp.clients import RedisClient, RedisCluster

@@ -1,7 +1,5 @@
 """Colocated databases, through the ports of real servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What clients for Redis Cluster and Sentinel are told. tests/e2e/resp/test_failover.py has real ones."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

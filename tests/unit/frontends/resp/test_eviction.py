@@ -1,7 +1,5 @@
 """What scripts do to the order of eviction."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.frontends.resp.clients import redis_cluster

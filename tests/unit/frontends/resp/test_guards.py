@@ -1,7 +1,5 @@
 """Credentials, limits, bad input, and stopping."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import socket

@@ -1,7 +1,5 @@
 """A command counts the same, however it is sent."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Cursors, long replies and long writes. tests/e2e/resp compares the replies of the latter with Valkey's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

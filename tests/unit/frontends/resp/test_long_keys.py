@@ -1,7 +1,5 @@
 """Keys of the greatest length work like others, and longer ones are missing."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.limits import MAX_KEY_BYTES

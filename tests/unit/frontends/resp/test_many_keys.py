@@ -1,7 +1,5 @@
 """Commands with more keys or elements than fit into a transaction, or into memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.limits import MAX_BATCH

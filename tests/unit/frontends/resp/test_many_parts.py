@@ -1,7 +1,5 @@
 """A command on many keys is refused as overload only if other clients use the buffers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.frontends.resp.clients import redis_cluster

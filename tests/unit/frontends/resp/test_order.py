@@ -1,7 +1,5 @@
 """No reply from a colocated database shows an older state than the one before it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """What becomes of the old value when a command's new one is too large."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.frontends.resp.clients import redis_cluster

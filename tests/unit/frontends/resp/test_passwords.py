@@ -1,7 +1,5 @@
 """A password for the Redis port, without TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

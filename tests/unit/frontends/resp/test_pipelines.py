@@ -1,7 +1,5 @@
 """Commands take effect and are answered in order, through any node."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """What Redis would accept is counted, logged and shown when it is refused; other errors are not."""
 
-from __future__ import annotations
-
 from collections import Counter
 from time import monotonic
 

@@ -1,7 +1,5 @@
 """The commands about the connection and the server."""
 
-from __future__ import annotations
-
 import pytest
 from redis.asyncio import Redis
 

@@ -1,7 +1,5 @@
 """Pipelined commands on one key share a transaction, and yet behave as if each ran alone."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands and pipelines that would keep a node from serving others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """MULTI, WATCH, and commands whose keys have different owners."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

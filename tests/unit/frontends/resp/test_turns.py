@@ -1,7 +1,5 @@
 """Long or expensive work of one connection leaves gaps for the others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

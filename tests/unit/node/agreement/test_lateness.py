@@ -1,7 +1,5 @@
 """The verdicts on slow nodes. tests/simulation/scenarios shows their effect on a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

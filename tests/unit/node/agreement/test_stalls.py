@@ -1,7 +1,5 @@
 """A stall of the machine on which all nodes run."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.unit.node.nodes import Cluster

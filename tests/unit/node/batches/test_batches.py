@@ -1,7 +1,5 @@
 """Columns of reads, and the loop for plain writes, must have the outcomes of the general code."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

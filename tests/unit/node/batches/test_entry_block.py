@@ -1,7 +1,5 @@
 """A block of entries is stored as its changes would be."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.clock import LOGICAL_BITS, MAX_FOLLOWED_MS

@@ -1,7 +1,5 @@
 """What is left out of an answer that would be too large, before it is copied."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 

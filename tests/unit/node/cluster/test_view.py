@@ -1,7 +1,5 @@
 """What the members' states and phases mean for who owns what."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

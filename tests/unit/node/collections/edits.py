@@ -1,7 +1,5 @@
 """What an edit makes, here and on a replica."""
 
-from __future__ import annotations
-
 from cacheservice.node.collections.edit import Edit, Patch
 from cacheservice.node.collections.hashes import NEVER, ExpiringValue
 

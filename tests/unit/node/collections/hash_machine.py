@@ -1,7 +1,5 @@
 """A state machine that compares a packed hash with a model."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule

@@ -1,7 +1,5 @@
 """Collections in a real Redis, with the methods of the naive ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redis import ResponseError

@@ -1,7 +1,5 @@
 """Collections as simple as they can be, to compare the packed ones with."""
 
-from __future__ import annotations
-
 from cacheservice.node.collections.hashes import NEVER
 from cacheservice.node.collections.sorted_sets import AddRule, Scored, ScoreRange
 

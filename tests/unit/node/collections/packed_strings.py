@@ -1,7 +1,5 @@
 """Builds and edits packed strings."""
 
-from __future__ import annotations
-
 from cacheservice.node.collections.edit import Cut, Edit
 from cacheservice.node.collections.strings import PackedStrings
 

@@ -1,7 +1,5 @@
 """A state machine that compares a packed set with a model."""
 
-from __future__ import annotations
-
 from random import Random
 
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A state machine that compares a packed sorted set with a model."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Damaged values are refused, whatever the damage."""
 
-from __future__ import annotations
-
 from math import nan
 from struct import pack
 

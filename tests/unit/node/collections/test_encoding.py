@@ -1,7 +1,5 @@
 """What opens as a collection, and what is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

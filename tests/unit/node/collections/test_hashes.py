@@ -1,7 +1,5 @@
 """Hashes beside naive ones."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis.stateful import run_state_machine_as_test

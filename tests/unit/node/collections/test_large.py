@@ -1,7 +1,5 @@
 """Large collections with tiny leaves beside the naive ones, by the same rules as the small ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

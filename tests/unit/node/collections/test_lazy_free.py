@@ -1,7 +1,5 @@
 """A very large collection is freed in steps, and only once it has left the store."""
 
-from __future__ import annotations
-
 from sys import getrefcount
 
 from cacheservice.node.collections.encoding import LIST

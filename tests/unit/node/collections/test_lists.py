@@ -1,7 +1,5 @@
 """Lists beside naive ones."""
 
-from __future__ import annotations
-
 from hypothesis import settings
 from hypothesis.stateful import run_state_machine_as_test
 

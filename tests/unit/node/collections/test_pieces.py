@@ -1,7 +1,5 @@
 """Collections that are built from pieces, beside those that are built at once."""
 
-from __future__ import annotations
-
 from itertools import chain
 
 from hypothesis import given

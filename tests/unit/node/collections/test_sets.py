@@ -1,7 +1,5 @@
 """Sets beside naive ones."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

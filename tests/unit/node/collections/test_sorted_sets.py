@@ -1,7 +1,5 @@
 """Sorted sets beside naive ones."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Changes of columns beside the same changes of lists."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

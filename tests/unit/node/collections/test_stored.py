@@ -1,7 +1,5 @@
 """The ids of the last writes beside a list of them."""
 
-from __future__ import annotations
-
 from random import Random
 from struct import pack, unpack_from
 

@@ -1,7 +1,5 @@
 """Packed strings beside a list."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The tree beside a list, and the deltas and parts that rebuild it elsewhere."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import accumulate, permutations

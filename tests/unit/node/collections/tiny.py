@@ -1,7 +1,5 @@
 """Makes a few elements a large collection, with every kind of split and merge, and several parts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The steps in which a page of an export is written."""
 
-from __future__ import annotations
-
 from random import Random
 
 from cacheservice.client.export import Batch, Column

@@ -1,7 +1,5 @@
 """The index of an export, against sorting all keys."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

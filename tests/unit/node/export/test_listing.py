@@ -1,7 +1,5 @@
 """Pages of a node's entries, and scans and watchers of a node that misses writes."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.errors import NotReady

@@ -1,7 +1,5 @@
 """The bounds of gradual flushes. tests/simulation/test_flush.py has their effects."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Removals on all nodes, of which some may not be there at the time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A shard for the tests of leases."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """Which errors of a loader an old value may replace, and which entries are kept for that."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

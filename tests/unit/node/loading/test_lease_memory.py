@@ -1,7 +1,5 @@
 """What leases occupy that nobody fills, and for how long: entries have to make room for it."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 

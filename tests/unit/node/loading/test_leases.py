@@ -1,7 +1,5 @@
 """Who may load a value, and for how long."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

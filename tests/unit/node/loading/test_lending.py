@@ -1,7 +1,5 @@
 """Nodes lend each other an origin's permits, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from dataclasses import replace

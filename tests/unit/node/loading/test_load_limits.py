@@ -1,7 +1,5 @@
 """How many loads may begin, and what callers get whose turn has not come."""
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import pytest

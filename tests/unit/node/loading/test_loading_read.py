@@ -1,7 +1,5 @@
 """The waits of GetOrLease, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

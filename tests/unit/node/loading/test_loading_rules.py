@@ -1,7 +1,5 @@
 """The rules of docs/design/loading.md, on one shard."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

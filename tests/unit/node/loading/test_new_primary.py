@@ -1,7 +1,5 @@
 """Only a key's primary knows its leases. When it changes, a load is repeated, and no old value returns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The permits of a shard's origins: who holds one, and who waits for one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A ledger and its borrowers, with messages that are lost, repeated and reordered."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

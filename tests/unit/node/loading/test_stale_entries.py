@@ -1,7 +1,5 @@
 """What callers who would load get of entries that are stale, about to expire, or known to be absent."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """What was loaded before a write or an invalidation is never stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """One application cannot take the shared memory of a node from another."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from collections import Counter

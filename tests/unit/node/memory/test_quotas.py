@@ -1,7 +1,5 @@
 """How much memory an application may hold."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

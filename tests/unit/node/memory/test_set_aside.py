@@ -1,7 +1,5 @@
 """Uploads, pins and entries that cannot be evicted are in their application's account, and in the store's."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections import Counter
 from contextlib import suppress

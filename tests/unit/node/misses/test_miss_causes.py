@@ -1,7 +1,5 @@
 """Misses by cause: on one shard beside an exact model, and in clusters whose nodes come and go."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """Clients' reports of calls that ran without the cache: on one shard, and in a cluster."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 from cacheservice.node.misses.causes import MissCauses

@@ -1,7 +1,5 @@
 """Queues of deliveries, beside a plain account of what a reader can know."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

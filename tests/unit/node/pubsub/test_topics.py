@@ -1,7 +1,5 @@
 """One node's topics, in virtual time. Whole clusters are in tests/simulation/test_topics.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

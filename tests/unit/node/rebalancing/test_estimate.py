@@ -1,7 +1,5 @@
 """What operators are told about a handoff: the share that is done, and the time that is left."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from types import SimpleNamespace

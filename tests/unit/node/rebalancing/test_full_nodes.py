@@ -1,7 +1,5 @@
 """A rolling update of full nodes, whose clients keep reading and filling during each handoff."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

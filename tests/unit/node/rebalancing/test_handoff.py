@@ -1,7 +1,5 @@
 """The handoff: which entries new owners get, in which order, and which the former owners drop."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

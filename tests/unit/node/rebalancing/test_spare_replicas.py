@@ -1,7 +1,5 @@
 """Room in a full store, made by dropping copies that others have."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """A handoff in steps: how much one step does, and what happens between two."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The outbox and the replicas' copies, beside plain sets."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Another region's change that reaches only the losing side, just as a partition begins."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

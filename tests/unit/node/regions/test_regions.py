@@ -1,7 +1,5 @@
 """Small clusters in virtual time, whose links carry the real encoding with 80 ms of delay."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

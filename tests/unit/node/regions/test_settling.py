@@ -1,7 +1,5 @@
 """Settle windows in the region "us". "eu" has none, so it cannot be what limits an entry."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

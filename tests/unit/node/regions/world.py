@@ -1,7 +1,5 @@
 """Regions of real nodes in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Self

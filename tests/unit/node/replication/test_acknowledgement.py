@@ -1,7 +1,5 @@
 """Once a write is acknowledged, no node that may take over its key holds the earlier state."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

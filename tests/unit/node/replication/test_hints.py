@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.rebalancing.hints import HINT_BYTES, Hints, hint_budget
 from cacheservice.store import Store

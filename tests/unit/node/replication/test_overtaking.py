@@ -1,7 +1,5 @@
 """An old value that reaches a replica late does not return, even if its successor is gone by then."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

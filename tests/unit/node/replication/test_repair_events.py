@@ -1,7 +1,5 @@
 """Near caches refuse entries below an announced version, so a repair must not announce too high a one."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.node.shard.events import ChangeEvent

@@ -1,7 +1,5 @@
 """Owners agree again after an exclusion (hinted handoff) and after a partition (reconciliation)."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Small requests on large entries: what they cause is bounded, waits in order, and costs no other tenant."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tracemalloc

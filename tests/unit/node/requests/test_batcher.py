@@ -1,7 +1,5 @@
 """Lone operations of one turn share commits and messages, and each keeps its own outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

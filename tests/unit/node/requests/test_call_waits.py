@@ -1,7 +1,5 @@
 """How the time of a call is divided, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

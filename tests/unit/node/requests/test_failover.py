@@ -1,7 +1,5 @@
 """Routing when nodes fail: who is asked instead, who stands in, and what is never repeated."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from unittest.mock import DEFAULT, patch

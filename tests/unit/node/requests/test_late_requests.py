@@ -1,7 +1,5 @@
 """A request must not take effect after its deadline, or after a node has reported its failure."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

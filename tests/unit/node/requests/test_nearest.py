@@ -1,7 +1,5 @@
 """Reads that a replica nearby may answer."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A primary that is deposed or lacks members."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Which reads a node answers between its promise of a term and that term's beginning."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Routing: who is asked, and in which order."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.errors import EntryTooLarge, NotReady, TooFewReplicas, WrongOwner

@@ -1,7 +1,5 @@
 """Operations on one key keep their order when a full window divides their batch."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

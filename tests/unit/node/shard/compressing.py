@@ -1,7 +1,5 @@
 """A shard that compresses, and records to train its dictionaries."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 

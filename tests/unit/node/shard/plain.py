@@ -1,7 +1,5 @@
 """A shard with a manual clock, and without compression."""
 
-from __future__ import annotations
-
 from random import Random
 
 from cacheservice.clock import ManualClock

@@ -1,7 +1,5 @@
 """Nodes take over each other's dictionaries with the entries that need them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

@@ -1,7 +1,5 @@
 """When collections and counters expire: with their last field, and never later than a writer has asked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

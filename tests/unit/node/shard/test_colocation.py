@@ -1,7 +1,5 @@
 """The rule of placement for colocated namespaces, and its users within a node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

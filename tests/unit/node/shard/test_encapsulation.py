@@ -3,8 +3,6 @@
 Only the shard and its parts assign to their fields. The layers above call methods.
 """
 
-from __future__ import annotations
-
 import ast
 from random import Random
 

@@ -1,7 +1,5 @@
 """The keys that were read most in each of the last hours, beside a model that forgets nothing."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

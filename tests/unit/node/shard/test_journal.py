@@ -1,7 +1,5 @@
 """What a node puts into its journal, and when callers are told that it is there."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """When a namespace gets another dictionary, and what becomes of the earlier ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

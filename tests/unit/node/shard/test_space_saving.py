@@ -1,7 +1,5 @@
 """Counting in bounded memory, beside exact counting."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

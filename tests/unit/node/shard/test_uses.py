@@ -1,7 +1,5 @@
 """Which accesses count as uses for eviction, and which writes put an entry in a protected tier."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.errors import CacheServiceError

@@ -1,7 +1,5 @@
 """Which silent seeds keep a new cluster from granting locks."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.node.cluster.configuration import Configuration

@@ -1,7 +1,5 @@
 """The rules by which one configuration follows another. Nodes are single letters."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

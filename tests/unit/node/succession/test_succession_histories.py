@@ -8,8 +8,6 @@ history takes milliseconds, and far more proposals break off than in a simulatio
 check of the seeds, so confirm a failure in a simulation: see tests/simulation/test_unfinished_terms.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import Flag, auto

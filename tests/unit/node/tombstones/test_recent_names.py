@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from cacheservice.node.tombstones.recent_names import RecentNames
 
 

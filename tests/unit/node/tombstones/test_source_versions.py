@@ -1,7 +1,5 @@
 """Writes that derive from an entry while it is being invalidated."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from contextvars import copy_context

@@ -1,7 +1,5 @@
 """Runs Redis commands as one transaction on a node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces

@@ -1,7 +1,5 @@
 """Keys that a transaction has not declared get the guarantees of those that it has."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from cacheservice.node.transactions.time_share import MAX_DEBT_MS, TimeShare
 
 

@@ -1,7 +1,5 @@
 """Transactions on real nodes: all or none, exactly once, and under the rules of other writes."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

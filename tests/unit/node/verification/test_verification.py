@@ -1,7 +1,5 @@
 """Verification of hits on one shard: its verdicts, its bounds, and services with planted faults."""
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A stand-in for an event loop's `call_soon`."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

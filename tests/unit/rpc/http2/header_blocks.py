@@ -1,7 +1,5 @@
 """Reads header blocks, and compares the result with the fields that were encoded."""
 
-from __future__ import annotations
-
 import math
 import re
 

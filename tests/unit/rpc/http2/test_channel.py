@@ -1,7 +1,5 @@
 """Single calls over connections that come and go."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Streams that are opened, and what is left where that is of no use."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Two connections that talk to each other in memory, whatever the sizes and however the bytes arrive."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from itertools import count

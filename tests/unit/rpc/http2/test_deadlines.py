@@ -1,7 +1,5 @@
 """How long a server waits for a client that sends or reads too slowly, and that it waits for idle ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.rpc.http2 import frames

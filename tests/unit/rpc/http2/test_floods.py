@@ -1,7 +1,5 @@
 """Callers who send more than is reasonable, each part of it correct: their own calls or connections end."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import repeat

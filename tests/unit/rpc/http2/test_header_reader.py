@@ -1,7 +1,5 @@
 """Header blocks are read as by a decoder that keeps nothing."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

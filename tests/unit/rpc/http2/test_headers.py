@@ -1,7 +1,5 @@
 """What the last headers of a call tell, also when they make little sense."""
 
-from __future__ import annotations
-
 import pytest
 from google.protobuf.any_pb2 import Any
 from google.rpc.status_pb2 import Status

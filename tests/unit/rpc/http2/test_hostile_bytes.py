@@ -1,7 +1,5 @@
 """Bytes of somebody who does not keep to the protocol: they cost that connection, and nothing else."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

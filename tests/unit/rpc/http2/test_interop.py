@@ -1,7 +1,5 @@
 """Our client with grpcio's server, and grpcio's client with our server, in plaintext and over TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable

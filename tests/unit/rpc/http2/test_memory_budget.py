@@ -1,7 +1,5 @@
 """What connections hold together, and how they wait for each other."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Callable, Iterator
 from typing import Any

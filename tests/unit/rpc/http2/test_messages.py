@@ -1,7 +1,5 @@
 """Large messages are put together while they arrive."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import pairwise
 from random import Random

@@ -1,7 +1,5 @@
 """When a server stops reading a socket for a while."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from typing import Any

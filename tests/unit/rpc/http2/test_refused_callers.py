@@ -1,7 +1,5 @@
 """How often the log tells of callers that TLS refuses."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 

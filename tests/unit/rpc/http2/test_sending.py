@@ -1,7 +1,5 @@
 """Large answers leave in slices, so that the event loop serves others in between."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

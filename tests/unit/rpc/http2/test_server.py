@@ -1,7 +1,5 @@
 """The server on real sockets: whoever breaks the rules, hangs or stops reading is closed, and nobody else."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import gzip

@@ -1,7 +1,5 @@
 """The server over TLS: handshakes that take too long, fail or are cut off."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket

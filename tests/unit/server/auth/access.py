@@ -1,7 +1,5 @@
 """Access rules, and fixtures for nodes that enforce them and for their callers."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Who may do what on nodes with an access file."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress

@@ -1,7 +1,5 @@
 """What an access file may say, and whom it means."""
 
-from __future__ import annotations
-
 import hashlib
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Every kind of caller with every rpc that a node serves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A caller without a certificate or a token has only the rights of `anonymous`, on every port."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -3,8 +3,6 @@
 The rpcs and the operations of batches come from the descriptors, so a new one fails until probes.py has it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path

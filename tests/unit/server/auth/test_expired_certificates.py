@@ -1,7 +1,5 @@
 """An expired certificate gets nothing from a node, and the operator is told."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

@@ -1,7 +1,5 @@
 """No caller can take all open calls, connections, buffers or requests in flight of a node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A node with a certificate of its own is that member and no other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Who may publish and subscribe on nodes with an access file."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

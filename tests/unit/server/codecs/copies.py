@@ -1,7 +1,5 @@
 """Builds and reads the message in which changes travel between nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from cacheservice.node.changes import Change

@@ -1,7 +1,5 @@
 """Makes test values from the fields of a type, so that a new field is tested without a new test."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum

@@ -1,7 +1,5 @@
 """Bytes appended to serialised messages, held against what protobuf makes of them."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

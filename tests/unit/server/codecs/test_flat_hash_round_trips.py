@@ -1,7 +1,5 @@
 """A new field of a hash's messages fails here until flat messages carry it, or it is listed as left out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Members and messages come out of the codec as they went in."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The records of an outbox on the wire."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

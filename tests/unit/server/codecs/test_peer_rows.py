@@ -1,7 +1,5 @@
 """Rows from another node are checked, whatever their bytes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Range tombstones keep their meaning between versions, or are refused."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.errors import InvalidArgument

@@ -1,7 +1,5 @@
 """Copies of entries on their way between nodes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

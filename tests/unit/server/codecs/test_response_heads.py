@@ -1,7 +1,5 @@
 """The fields that every response on a stream has."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from cacheservice.driver.v1.driver_pb2 import ExchangeResponse

@@ -3,8 +3,6 @@
 The tests find the fields themselves. A new one fails here until it is carried, refused, or listed as lost.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future

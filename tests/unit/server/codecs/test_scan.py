@@ -1,7 +1,5 @@
 """The fields that a page of a scan writes in the wire format are those that protobuf would set."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

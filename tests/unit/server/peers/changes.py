@@ -1,7 +1,5 @@
 """Changes with compressed entries."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from cacheservice.node.changes import Change

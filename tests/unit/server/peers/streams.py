@@ -1,7 +1,5 @@
 """A stream between nodes whose other end is the test."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Streams to peers, and when they are closed."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable

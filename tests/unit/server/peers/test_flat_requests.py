@@ -1,7 +1,5 @@
 """A flat request has the same outcome as one in protobuf, also where it gets no flat response."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from typing import Any
 

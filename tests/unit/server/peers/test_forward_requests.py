@@ -1,7 +1,5 @@
 """Forwarded operations share a message only if they have the same way."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from cacheservice.node.operations import Get

@@ -1,7 +1,5 @@
 """The driver of membership, between a real node and a peer that only listens."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -3,8 +3,6 @@
 test_node_identity.py checks the sender against its certificate, and test_access_table.py who may call at all.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One stream to a peer, against a scripted call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Compressed copies on streams whose requests are refused, and that are lost and begun anew."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

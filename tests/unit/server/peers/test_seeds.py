@@ -1,7 +1,5 @@
 """How often the seeds are looked up, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Equal reads that wait for the same message to a peer are one row."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Connections beyond their reserve borrow from evictable entries, and are refused beyond that."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

@@ -1,7 +1,5 @@
 """When a compaction returns pages. test_pod_limiter.py has the defragmenter in a whole process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Dictionaries are learned beside the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import closing

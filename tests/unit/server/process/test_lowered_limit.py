@@ -1,7 +1,5 @@
 """A container's memory limit that changes while the node runs."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.server.config import MiB, Settings

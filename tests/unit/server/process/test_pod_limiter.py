@@ -1,7 +1,5 @@
 """The loan of a pod's unused memory to evictable entries, mostly in a model of a process."""
 
-from __future__ import annotations
-
 import asyncio
 import platform
 import subprocess

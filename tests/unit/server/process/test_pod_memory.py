@@ -1,7 +1,5 @@
 """What a pod may lend: the measurements of its control group and its volume, and the reserves."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """An idle node's upkeep rests, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cacheservice.server.process.background import rest_while_idle

@@ -1,7 +1,5 @@
 """How a process ends that is told to again and again."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A receiver of what nodes push over OTLP."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from threading import Thread

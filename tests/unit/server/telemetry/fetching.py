@@ -1,7 +1,5 @@
 """HTTP requests to a node in this process."""
 
-from __future__ import annotations
-
 import asyncio
 from http.client import HTTPConnection
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Has a node find a stale entry."""
 
-from __future__ import annotations
-
 import asyncio
 
 from cacheservice.client import Client

@@ -1,7 +1,5 @@
 """Failures that a node survives show in its metrics."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What nodes tell of themselves while they are used."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """A collector gets the metrics as the standard variables say."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """Which calls are kept as slow, and what nodes say that these have waited for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """What is measured of calls, whichever way they end."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

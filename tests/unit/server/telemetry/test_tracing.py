@@ -1,7 +1,5 @@
 """A collector gets one trace for a call, whichever nodes take part."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A flush covers every key that a row can name, and no other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """`cached`, the follower and its check agree on the keys of all kinds of values."""
 
-from __future__ import annotations
-
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.tools.follow.mysql import statements as s

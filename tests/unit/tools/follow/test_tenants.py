@@ -1,7 +1,5 @@
 """A mapping names the entries of a row's tenant as the clients store them."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.client.tenants import Scope

@@ -1,7 +1,5 @@
 """Percentiles of latencies that are counted in cells."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import ceil
 

@@ -1,7 +1,5 @@
 """When operations are begun, and from when their latency counts, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import repeat
 

@@ -1,7 +1,5 @@
 """Which operations a process does, and which entries it writes first."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import islice
 from typing import Any

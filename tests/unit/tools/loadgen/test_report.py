@@ -1,7 +1,5 @@
 """What is made of the intervals of all processes."""
 
-from __future__ import annotations
-
 import pytest
 
 from cacheservice.errors import DeadlineExceeded

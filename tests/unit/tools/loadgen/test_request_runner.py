@@ -1,7 +1,5 @@
 """What is noted of operations."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

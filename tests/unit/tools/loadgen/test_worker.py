@@ -1,7 +1,5 @@
 """A process that generates load, seen from the other ends of its pipes."""
 
-from __future__ import annotations
-
 import array
 import fcntl
 import multiprocessing

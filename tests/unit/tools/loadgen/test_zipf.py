@@ -1,7 +1,5 @@
 """The sampler against Zipf's law itself."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Each log is taken for what it is, or refused."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from struct import pack

@@ -1,7 +1,5 @@
 """Lists of keys as tools print them are read whole, or refused."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
