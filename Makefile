@@ -69,7 +69,7 @@ slow: $(VENV)/dev .venv-proto/done .tools/done # Run the tests of the other fold
 java: $(VENV)/dev # Lint and test clients/java, and run the conformance tests against it (needs Maven and Go)
 	cd clients/java && mvn --batch-mode --no-transfer-progress spotless:check checkstyle:check
 	cd clients/java && mvn --batch-mode --quiet test dependency:build-classpath -Dmdep.outputFile=target/class-path.txt -Dpython="$(abspath $(BIN))/python"
-	$(BIN)/python -m pytest --quiet tests/e2e/test_plain_callers.py -k java
+	$(BIN)/python -m pytest --quiet tests/e2e/languages/test_plain_callers.py -k java
 	ADAPTERS=java SERVERS=java $(PYTEST) 3 clients/conformance --timeout 600
 	ADAPTERS=python,java SERVERS=python,go,java $(subst $(REPORT).xml,$(REPORT)-shared.xml,$(PYTEST)) 0 clients/conformance -k "languages or 300_callers or servers"
 network: $(VENV)/dev .tools/done # Run the tests with network faults and pods (needs root)
@@ -87,7 +87,7 @@ accidents: $(VENV)/test ## Measure outages and lost entries of real nodes in acc
 soak: $(VENV)/dev .tools/done ## Run applications on the recommended Helm values through an operator's weeks (an hour; needs root; see tests/soak)
 	@$(BIN)/python -m tests.soak $(SECONDS:%=--seconds %) $(MINUTES:%=--minutes %) $(if $(PATIENT),--patient)
 recipes: $(VENV)/dev # Generate, build and run the stubs in clients/stubs (see docs/guides/other-languages.md for what they need)
-	SOAK=1 $(PYTEST) 0 tests/e2e/test_recipes.py
+	SOAK=1 $(PYTEST) 0 tests/e2e/languages/test_recipes.py
 fuzz: $(VENV)/test # Feed the parsers with random bytes (ten minutes; SECONDS=60 for less)
 	$(PIP) atheris==3.1.0 && $(BIN)/python -m tests.fuzz $(or $(SECONDS),600)
 lint: $(VENV)/test # Check style and the proto files

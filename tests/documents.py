@@ -8,7 +8,7 @@ What a block is for follows from its language:
     toml     a node's settings
     ini      a unit of systemd
     yaml     objects of Kubernetes
-    ts       the parts of one program, which tests/e2e/test_ts_package.py runs
+    ts       the parts of one program, which tests/e2e/languages/test_ts_package.py runs
     go, text are not run
 
 A comment on the line before the block, which readers do not see, says what else there is to know:

@@ -14,7 +14,7 @@ from typing import TypedDict
 from cacheservice.client import Client
 from cacheservice.client.client import Routing
 from cacheservice.errors import CacheServiceError
-from tests.e2e.origin import load_from
+from tests.e2e.client.origin import load_from
 
 CALLERS = 50
 TIMEOUT = 10.0

@@ -15,8 +15,8 @@ from cacheservice.client import Client
 from cacheservice.client.client import Routing
 from cacheservice.ring import Ring, RingMember
 from cacheservice.testing import NodeProcess, ProcessCluster
-from tests.e2e.loading_client import CALLERS, TIMEOUT, Order
-from tests.e2e.origin import Origin
+from tests.e2e.client.loading_client import CALLERS, TIMEOUT, Order
+from tests.e2e.client.origin import Origin
 from tests.e2e.processes import read_via
 
 PROCESSES = 20
@@ -73,7 +73,7 @@ class Callers:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def callers() -> AsyncIterator[Callers]:
-    command = (sys.executable, "-m", "tests.e2e.loading_client")
+    command = (sys.executable, "-m", "tests.e2e.client.loading_client")
     starts = (asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE) for _ in range(PROCESSES))
     processes = await asyncio.gather(*starts)
     yield Callers(processes)

@@ -24,7 +24,7 @@ from tests.unit.node.collections.list_machine import ListMachine
 from tests.unit.node.collections.set_machine import SetMachine
 from tests.unit.node.collections.sorted_set_machine import SortedSetMachine
 
-DOCUMENTATION = Path(__file__).resolve().parents[2] / "docs/guides/collections.md"
+DOCUMENTATION = Path(__file__).resolve().parents[3] / "docs/guides/collections.md"
 
 
 class Difference(NamedTuple):

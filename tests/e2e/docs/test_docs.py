@@ -210,7 +210,7 @@ def test_each_installation_ends_with_three_pods(page: Path) -> None:
 
 def test_the_function_in_java_is_the_one_that_is_tested() -> None:
     block, *_ = [each for each in BLOCKS[ROOT / "clients/stubs/README.md"] if each.language == "java"]
-    assert indent(block.code, "  ") in (ROOT / "tests/e2e/java_client/Client.java").read_text()
+    assert indent(block.code, "  ") in (ROOT / "tests/e2e/languages/java_client/Client.java").read_text()
 
 
 @pytest.mark.parametrize("page", ["java.md", "grpc-services.md", "spring.md", "tenants.md"])

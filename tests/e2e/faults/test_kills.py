@@ -20,8 +20,8 @@ import pytest
 from cacheservice.client import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import NodeProcess, free_port, wait_until
-from tests.e2e import doomed_node
-from tests.e2e.doomed_node import JOURNAL, SNAPSHOT, UNFINISHED
+from tests.e2e.faults import doomed_node
+from tests.e2e.faults.doomed_node import JOURNAL, SNAPSHOT, UNFINISHED
 from tests.effort import SOAK
 
 MODES = ("none", "second", "write")

@@ -10,7 +10,7 @@ from cacheservice.client import Client
 from cacheservice.testing import wait_until
 from cacheservice.util.address import join_address
 from tests.e2e.deploy.rendering import Tool, charted, with_prefix
-from tests.e2e.full_caches import TIMEOUT_SECONDS, update_full_pods
+from tests.e2e.faults.full_caches import TIMEOUT_SECONDS, update_full_pods
 from tests.e2e.large_writes import write_at_a_time
 from tests.e2e.load import COPIES, Load, fill
 from tests.e2e.pods import Kubernetes

@@ -136,7 +136,7 @@ def test_a_node_that_cannot_use_its_files_says_so_and_exits(tmp_path: Path, faul
 
 def test_a_stopped_node_exits_although_its_disk_hangs(tmp_path: Path) -> None:
     flags = ("--data-dir", str(tmp_path / "data"), "--drain-seconds", "0")
-    node = NodeProcess(tmp_path, "n1", *flags, module="tests.e2e.hung_disk_node")
+    node = NodeProcess(tmp_path, "n1", *flags, module="tests.e2e.faults.hung_disk_node")
     try:
         node.wait_ready()
         node.signal(signal.SIGUSR1)

@@ -141,7 +141,7 @@ def test_a_recipe_tells_errors_apart_and_outlives_its_caller(source: str, main: 
     for config in ROOT.glob("clients/service-config*.json"):
         shutil.copy(config, tmp_path / "clients")
     program, language = tmp_path / "clients/stubs" / source, source.partition("/")[0]
-    replacement = ROOT / "tests/e2e/recipe_mains" / f"{language}.txt"
+    replacement = ROOT / "tests/e2e/languages/recipe_mains" / f"{language}.txt"
     program.write_text(program.read_text().partition(main)[0] + replacement.read_text())
     with stale_entries(["outage", "nested", "answer", "other", "late"]) as (address, cache):
         commands = commands_for(language).replace("127.0.0.1:7700", address)

@@ -11,7 +11,7 @@ from cacheservice.testing import ProcessCluster
 from tests.e2e.ts_package import run
 from tests.programs import installed
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PROTO = ROOT / "proto"
 OPTIONS = "outputServices=grpc-js,esModuleInterop=true"
 

@@ -10,7 +10,7 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.peer.v1 import peer_pb2
 from tests.stubs import FILES
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 STUBS = ROOT / "cacheservice"
 GENERATOR = ROOT / ".venv-proto" / "bin" / "python"
 

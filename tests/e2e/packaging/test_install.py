@@ -16,7 +16,7 @@ from cacheservice.testing import LocalCluster
 
 pytestmark = pytest.mark.soak
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PROJECT = '[project]\nname = "shop"\nversion = "1"\nrequires-python = ">=3.14"\ndependencies = []\n'
 BARE = """
 import sys

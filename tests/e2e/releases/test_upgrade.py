@@ -25,7 +25,7 @@ from tests.e2e.processes import PATIENT, settled
 from tests.stubs import cache_stub
 from tests.unit.server.uncached import report_of
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 BASELINE = (ROOT / "proto/BASELINE").read_text().strip()
 """The commit at which the contract was frozen. Do not move it to make a test pass; see CONTRIBUTING.md."""
 NAMESPACES = {

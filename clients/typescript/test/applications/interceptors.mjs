@@ -1,4 +1,4 @@
-// A NestJS application with tenants, in the project that tests/e2e/test_ts_package.py has made. It ends with an error
+// A NestJS application with tenants, in the project that tests/e2e/languages/test_ts_package.py has made. It ends with an error
 // if a tenant gets another's response, or if no response is cached.
 
 import assert from "node:assert/strict";

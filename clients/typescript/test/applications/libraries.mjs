@@ -1,4 +1,4 @@
-// Keyv and cache-manager in the versions that tests/e2e/test_ts_package.py has installed. It ends with an error if a
+// Keyv and cache-manager in the versions that tests/e2e/languages/test_ts_package.py has installed. It ends with an error if a
 // time to live means something else than over a store in memory, or if a call loses its tenant.
 
 import assert from "node:assert/strict";
