@@ -78,6 +78,7 @@ def test_a_transaction_that_was_admitted_is_stored_although_the_limit_falls() ->
     cache.make_room_for([("a", value(1)), ("b", value(50_000))])
     account.withhold(150_000)
     cache.set("b", value(50_000))
+    assert cache.peek("b", 0) == value(50_000)
 
 
 @given(st.integers(0, 900), st.integers(0, 1_500))
