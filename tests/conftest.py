@@ -13,8 +13,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.constants_ast import Constants
 
-from cacheservice.client.key_templates import TEMPLATES
-from cacheservice.client.loading.closures import forget_warnings
+from cacheservice.client.keys.closures import forget_warnings
+from cacheservice.client.keys.templates import TEMPLATES
 from cacheservice.client.loading.uncached import STREAKS
 from tests.effort import FULL_EXAMPLES, SOAK
 from tests.steady_time import SteadyTime

@@ -66,7 +66,7 @@ def launchers(environment: Mapping[str, str]) -> Iterator[Path]:
 
 def _serve(listener: socket.socket) -> None:
     """Forks for each launcher that connects, until standard input is closed."""
-    commands = pkgutil.iter_modules(import_module("cacheservice.cli").__path__, "cacheservice.cli.")
+    commands = pkgutil.walk_packages(import_module("cacheservice.cli").__path__, "cacheservice.cli.")
     for name in (*_PRELOADED, *(module.name for module in commands)):
         import_module(name)
     gc.freeze()

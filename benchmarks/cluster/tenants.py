@@ -17,7 +17,7 @@ from statistics import median, quantiles
 
 from benchmarks.harness.production import Ours, Setting, make_credentials, wait_until
 from cacheservice import SyncClient
-from cacheservice.client.tenants import Scope
+from cacheservice.client.keys.tenants import Scope
 
 CALLS_PER_SECOND = 500
 IDLE_CORES = 0.15

@@ -12,7 +12,7 @@ from typing import Annotated, Any, NoReturn, TypeVar
 
 import typer
 
-from cacheservice.cli.output import fail, split_targets
+from cacheservice.cli.terminal.output import fail, split_targets
 from cacheservice.client import Client
 from cacheservice.client.client import ClientHost
 from cacheservice.client.cluster.channel import NodeStubs

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING
 
 from cacheservice.client.client import Client
 from cacheservice.client.export import Export, Partition, SyncExport
+from cacheservice.client.keys.tenants import Tenants
 from cacheservice.client.loading.load import recently_changed
 from cacheservice.client.locks import Lock
 from cacheservice.client.near_cache.option import NearCache, NearCacheStats
 from cacheservice.client.scan import Scan, SyncScan
-from cacheservice.client.tenants import Tenants
 from cacheservice.client.transactions.functions import declare_read_only_functions
 from cacheservice.client.values.codecs import Codec, JsonCodec, MsgspecCodec, PickleCodec, ProtobufCodec
 from cacheservice.client.values.results import (

@@ -13,11 +13,11 @@ from itertools import filterfalse
 from typing import Any, NoReturn
 
 from cacheservice.client.collections.for_tenants import TenantCollection
+from cacheservice.client.keys.spelling import throwaway_key
+from cacheservice.client.keys.tenants import Scope, Tenants, caller_key, caller_tag, unmarked
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.tenant_write_behind import TenantWriteBehind, batches
 from cacheservice.client.loading.uncached import WITHOUT_TENANT, Reason, bypass
-from cacheservice.client.spelling import throwaway_key
-from cacheservice.client.tenants import Scope, Tenants, caller_key, caller_tag, unmarked
 from cacheservice.client.values.arguments import check_iterable, check_mapping, checked_text, checked_texts
 from cacheservice.client.values.functions import check_callable
 from cacheservice.client.values.keys import checked_key, distinct

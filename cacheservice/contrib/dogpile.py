@@ -24,13 +24,13 @@ from dogpile.cache.api import (
 from dogpile.cache.exception import ValidationError
 
 from cacheservice.client import SyncClient, SyncLock
+from cacheservice.client.keys.spelling import shorten
 from cacheservice.client.loading.load import Load, enter_loads
 from cacheservice.client.locks import MAX_OUTAGE_SECONDS
-from cacheservice.client.spelling import shorten
 from cacheservice.client.sync.client import SyncClientHost
-from cacheservice.contrib import pickles
-from cacheservice.contrib.pickles import Format
-from cacheservice.contrib.shared_client import SharedClient
+from cacheservice.contrib.shared import pickles
+from cacheservice.contrib.shared.client import SharedClient
+from cacheservice.contrib.shared.pickles import Format
 from cacheservice.errors import (
     TRANSIENT,
     CacheServiceError,

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from cacheservice.client.tenants import Scope
+from cacheservice.client.keys.tenants import Scope
 from cacheservice.errors import InvalidArgument
 
 SHARED = ("plan:", "motd")

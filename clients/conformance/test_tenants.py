@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from cacheservice import Client
-from cacheservice.client.tenants import Scope
+from cacheservice.client.keys.tenants import Scope
 from cacheservice.testing import LocalCluster
 from clients.conformance.adapter import Adapter, CallError, polling
 from clients.conformance.stored import HOUR_MS, until_stored

@@ -33,7 +33,7 @@ _PYTHON_PAGES = {
             *(f"client.{name}" for name in client.__all__ if not name.startswith(("Sync", "Client"))),
             "client.export.Batch",
             "client.export.Column",
-            "client.loading.decorator.Cached",
+            "client.cached.decorator.Cached",
             "client.loading.write_behind.WriteBehind",
         ],
     ),

@@ -7,7 +7,7 @@ from itertools import count, permutations
 
 import pytest
 
-from cacheservice.client.tenants import Scope
+from cacheservice.client.keys.tenants import Scope
 from cacheservice.errors import ResourceExhausted
 from cacheservice.node.invalidation import older_nodes
 from cacheservice.node.namespaces import NamespacePolicy, Namespaces

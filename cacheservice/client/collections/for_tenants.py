@@ -4,8 +4,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from cacheservice.client.spelling import throwaway_key
-from cacheservice.client.tenants import Scope, Tenants
+from cacheservice.client.keys.spelling import throwaway_key
+from cacheservice.client.keys.tenants import Scope, Tenants
 
 _READS: Final = frozenset(
     {"__aiter__", "__iter__", "all", "contains", "contains_many", "count", "entries", "get", "get_many"}

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any, Self
 
-from cacheservice.client.tenants import Tenants, caller_key
+from cacheservice.client.keys.tenants import Tenants, caller_key
 from cacheservice.client.values.keys import checked_key
 
 

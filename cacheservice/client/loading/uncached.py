@@ -8,8 +8,8 @@ from enum import IntEnum
 from typing import Any, Final
 
 from cacheservice.client.batching.batch import is_too_large
+from cacheservice.client.keys.spelling import throwaway_key
 from cacheservice.client.loading.load import CachingOptions
-from cacheservice.client.spelling import throwaway_key
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import CacheServiceError, format_key
 from cacheservice.keys import namespace_of

@@ -9,11 +9,11 @@ from typing import Final
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.client.cluster.nodes import Nodes
 from cacheservice.client.cluster.placement import Placement
+from cacheservice.client.keys.tenants import has_prefix
 from cacheservice.client.near_cache.copies import Copies
 from cacheservice.client.near_cache.option import NearCacheOption, cached_prefixes
 from cacheservice.client.near_cache.popularity import Allowance, ReadCounts
 from cacheservice.client.near_cache.stream import HoldStream, StreamLease, Wanted
-from cacheservice.client.tenants import has_prefix
 from cacheservice.rpc.channel import CONNECT_SECONDS, CallFailed
 from cacheservice.telemetry.otel import untraced_context
 from cacheservice.util.futures import UPKEEP

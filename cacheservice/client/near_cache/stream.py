@@ -10,9 +10,9 @@ from itertools import islice
 from math import inf
 from typing import Any, Final, NamedTuple
 
+from cacheservice.client.keys.tenants import has_prefix
 from cacheservice.client.near_cache.copies import ABSENT, NO_LEASE, Copies, Copy, Lease, wall_time
 from cacheservice.client.near_cache.popularity import ReadCounts
-from cacheservice.client.tenants import has_prefix
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.limits import MAX_COMBINED
 from cacheservice.v1.cache_pb2 import GET_OUTCOME_HIT, GET_OUTCOME_MISS

@@ -6,7 +6,7 @@ from typing import Any
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
-from cacheservice.client.message_fields import fields_on
+from cacheservice.client.keys.message_fields import fields_on
 
 
 class Condition:

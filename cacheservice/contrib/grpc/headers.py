@@ -10,7 +10,7 @@ ours.
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
-from cacheservice.client.tenants import MAX_TENANT_BYTES
+from cacheservice.client.keys.tenants import MAX_TENANT_BYTES
 
 Metadata: TypeAlias = Sequence[tuple[str, Any]]
 Headers: TypeAlias = list[tuple[str, list[bytes]]]

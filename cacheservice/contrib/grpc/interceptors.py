@@ -13,17 +13,17 @@ import grpc.aio
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.client import ClientHost
+from cacheservice.client.keys.tenants import Tenants
 from cacheservice.client.loading.executor_calls import ExecutorCalls
 from cacheservice.client.sync.client import SyncClientHost, blocking_twin
 from cacheservice.client.sync.nodes import run_to_completion
 from cacheservice.client.tenant_view import without_tenants
-from cacheservice.client.tenants import Tenants
-from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.contrib.grpc import metrics
 from cacheservice.contrib.grpc.handlers import BlockingContext, Pairs, Reply, time_left
 from cacheservice.contrib.grpc.headers import Metadata, tenant_in
 from cacheservice.contrib.grpc.policies import CachedMethod, Policy, methods_of
 from cacheservice.contrib.grpc.responses import AsyncRun, Invalidations, Reads, Run, ScopeOf
+from cacheservice.contrib.shared.failed_writes import FailedWrites
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 

@@ -7,7 +7,7 @@ from weakref import WeakSet
 from opentelemetry import metrics
 from opentelemetry.metrics import CallbackOptions, Observation
 
-from cacheservice.contrib.failed_writes import FailedWrites
+from cacheservice.contrib.shared.failed_writes import FailedWrites
 from cacheservice.telemetry.otel import SCOPE, Count, Tally
 
 CALLS: Final = Tally()

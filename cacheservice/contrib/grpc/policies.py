@@ -11,10 +11,10 @@ from google.protobuf.descriptor_pb2 import MethodOptions
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from cacheservice.client.key_templates import TEMPLATES
+from cacheservice.client.keys.message_fields import fields_on
+from cacheservice.client.keys.spelling import bounded
+from cacheservice.client.keys.templates import TEMPLATES
 from cacheservice.client.loading.uncached import Reason
-from cacheservice.client.message_fields import fields_on
-from cacheservice.client.spelling import bounded
 from cacheservice.contrib.grpc.bypass import Condition
 from cacheservice.contrib.grpc.digest import digest
 from cacheservice.contrib.grpc.headers import Metadata, varying

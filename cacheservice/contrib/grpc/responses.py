@@ -18,6 +18,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from cacheservice import Client
 from cacheservice.client.client import ClientHost
+from cacheservice.client.keys.tenants import Scope
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.loading.error_kinds import raised_grpc_code
 from cacheservice.client.loading.read_through import ReadThrough, load_options
@@ -25,15 +26,14 @@ from cacheservice.client.loading.uncached import Reason, bypass
 from cacheservice.client.loading.waiting import LoadCall
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.tenant_view import stored_load
-from cacheservice.client.tenants import Scope
 from cacheservice.client.values.values import Values
-from cacheservice.contrib.failed_writes import FailedWrites
 from cacheservice.contrib.grpc import metrics
 from cacheservice.contrib.grpc.handlers import AsyncContext, BlockingContext, HandlerStatus, Reply, time_left
 from cacheservice.contrib.grpc.headers import Metadata
 from cacheservice.contrib.grpc.policies import Bypass, CachedMethod, InvalidatingMethod, Invalidation
 from cacheservice.contrib.grpc.shapes import ResponseCodec
-from cacheservice.contrib.refusals import retry_after
+from cacheservice.contrib.shared.failed_writes import FailedWrites
+from cacheservice.contrib.shared.refusals import retry_after
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument, LoadFailed
 from cacheservice.keys import namespace_of
 from cacheservice.util import exits

@@ -7,9 +7,9 @@ from typing import Final
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from cacheservice.client.key_templates import DIGEST, TemplatePattern
-from cacheservice.client.message_fields import fields_on, is_scalar, spell_field
-from cacheservice.client.spelling import KeyLayout, bounded_tag, spell
+from cacheservice.client.keys.message_fields import fields_on, is_scalar, spell_field
+from cacheservice.client.keys.spelling import KeyLayout, bounded_tag, spell
+from cacheservice.client.keys.templates import DIGEST, TemplatePattern
 
 _PART: Final = re.compile(r"\{\{|\}\}|\{[^{}]*\}|[{}]|[^{}]+")
 

@@ -13,17 +13,17 @@ from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.util import await_only
 
 from cacheservice import Client, SyncClient
+from cacheservice.client.cached.call_keys import CallKeys
 from cacheservice.client.client import ClientHost
-from cacheservice.client.loading.call_keys import CallKeys
-from cacheservice.client.loading.closures import enclosed_values
+from cacheservice.client.keys.closures import enclosed_values
+from cacheservice.client.keys.spelling import SCALARS, original_key, throwaway_key
 from cacheservice.client.loading.load import CachingOptions
 from cacheservice.client.loading.uncached import Reason
-from cacheservice.client.spelling import SCALARS, original_key, throwaway_key
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.tenant_view import stored_load, without_tenants
 from cacheservice.client.values.arguments import checked_texts
 from cacheservice.client.values.keys import checked_keys
-from cacheservice.contrib.removals import Outdated, TaskRemovals, ThreadRemovals
+from cacheservice.contrib.sqlalchemy.removals import Outdated, TaskRemovals, ThreadRemovals
 from cacheservice.contrib.sqlalchemy.sessions import HAS_CHANGES, reading, state_of, unflushed_tables
 from cacheservice.contrib.sqlalchemy.tables import ReadTables
 

@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session, SessionTransaction
 from cacheservice.client.transactions.reads import note_read_at, note_transaction, withhold
 from cacheservice.client.transactions.statements import Level
 from cacheservice.client.transactions.transaction import Transaction
-from cacheservice.contrib.removals import Outdated
 from cacheservice.contrib.sqlalchemy import connections
+from cacheservice.contrib.sqlalchemy.removals import Outdated
 from cacheservice.contrib.sqlalchemy.tables import ReadTables, changed_tables, note_statement, tables_of
 
 _STATE: Final = "_cacheservice"

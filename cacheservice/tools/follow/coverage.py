@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from cacheservice import key_filters
-from cacheservice.client.spelling import MAX_SPELLED_BYTES, KeyLayout
+from cacheservice.client.keys.spelling import MAX_SPELLED_BYTES, KeyLayout
 from cacheservice.key_filters import MAX_FIELDS, Shape, with_shapes
 from cacheservice.limits import MAX_KEY_BYTES
 from cacheservice.tools.follow.kinds import ColumnKind, Kinds, spellings

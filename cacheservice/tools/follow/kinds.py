@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
-from cacheservice.client.spelling import quote_if_ambiguous, spell, spell_column
+from cacheservice.client.keys.spelling import quote_if_ambiguous, spell, spell_column
 from cacheservice.tools.follow.mapping import Table
 
 Kind = Literal["integer", "decimal", "boolean", "uuid", "bytes", "date", "timestamp", "enum", "text"]

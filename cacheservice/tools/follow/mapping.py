@@ -45,7 +45,7 @@ from itertools import product
 from string import Formatter
 from typing import Any, Final, NamedTuple
 
-from cacheservice.client.spelling import (
+from cacheservice.client.keys.spelling import (
     FORMATS,
     KeyLayout,
     bounded,
@@ -55,7 +55,7 @@ from cacheservice.client.spelling import (
     shorten_tag,
     spell_column,
 )
-from cacheservice.client.tenants import MARK, MAX_TENANT_BYTES, Scope, Tenants
+from cacheservice.client.keys.tenants import MARK, MAX_TENANT_BYTES, Scope, Tenants
 from cacheservice.errors import InvalidArgument
 from cacheservice.keys import to_text
 from cacheservice.limits import MAX_KEY_BYTES, MAX_TAG_BYTES

@@ -6,8 +6,8 @@ from typing import Final
 from urllib.parse import unquote
 
 from cacheservice.client import Client
-from cacheservice.client.spelling import KeyLayout
-from cacheservice.client.tenants import MARK, caller_key, caller_tag
+from cacheservice.client.keys.spelling import KeyLayout
+from cacheservice.client.keys.tenants import MARK, caller_key, caller_tag
 from cacheservice.errors import PermissionDenied, format_key
 from cacheservice.key_filters import FIELD_TYPES
 from cacheservice.tools.follow.kinds import ANYTHING, ColumnKind, Kinds, by_group, spellings

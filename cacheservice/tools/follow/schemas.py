@@ -6,7 +6,7 @@ from fnmatch import fnmatchcase
 from functools import cached_property
 from typing import Final
 
-from cacheservice.client.tenants import MAX_TENANT_BYTES
+from cacheservice.client.keys.tenants import MAX_TENANT_BYTES
 
 _FOREIGN: Final = re.compile(r"\.[*+]|[%?{}\[\]<>^|\\,]|\$$")
 """Signs of SQL's LIKE, a regular expression, a template or a list."""

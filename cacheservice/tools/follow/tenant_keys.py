@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from cacheservice.client import Client
-from cacheservice.client.spelling import KeyLayout
-from cacheservice.client.tenants import MARK, caller_key, caller_tag
+from cacheservice.client.keys.spelling import KeyLayout
+from cacheservice.client.keys.tenants import MARK, caller_key, caller_tag
 from cacheservice.errors import CacheServiceError, PermissionDenied, format_key
 from cacheservice.tools.follow.kinds import ColumnKind, Kinds, by_group
 from cacheservice.tools.follow.mapping import ANY_SCHEMA, Field, Table, Template

@@ -7,8 +7,8 @@ from typing import Any
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from cacheservice.client.loading.call_keys import CallKeys
-from cacheservice.client.spelling import bounded_tag
+from cacheservice.client.cached.call_keys import CallKeys
+from cacheservice.client.keys.spelling import bounded_tag
 from cacheservice.contrib.grpc import CachePolicy, InvalidationPolicy
 from cacheservice.contrib.grpc.policies import CachedMethod, Policy, methods_of
 from clients.conformance.responses import keys_pb2, legacy_pb2

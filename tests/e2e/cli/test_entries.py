@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 from typer.testing import CliRunner, Result
 
+from cacheservice.cli.commands.values import terminal_text
 from cacheservice.cli.main import app
-from cacheservice.cli.values import terminal_text
 from cacheservice.client import SyncClient
 from cacheservice.client.values.values import COMPRESSED
 from cacheservice.testing import LocalCluster, wait_until

@@ -115,6 +115,6 @@ def test_bigkeys_leaves_a_busy_node_the_time_for_twenty_million_entries(
     async def query(_: str, ask: Callable[[object], Awaitable[object]]) -> object:
         return {"n1": await ask(SimpleNamespace(BigKeys=big_keys))}, {}
 
-    monkeypatch.setattr("cacheservice.cli.key_reports.query_all_nodes", query)
+    monkeypatch.setattr("cacheservice.cli.commands.key_reports.query_all_nodes", query)
     assert CliRunner().invoke(app, ["bigkeys"]).exit_code == 0
     assert min(timeouts) > 20 * 12

@@ -11,7 +11,7 @@ from cacheservice.testing import LocalCluster
 
 HEAVY = {
     "cacheservice.client.collections.collection",
-    "cacheservice.client.loading.decorator",
+    "cacheservice.client.cached.decorator",
     "cacheservice.client.sync",
     "cacheservice.client.topics",
     "cacheservice.node",
@@ -46,7 +46,7 @@ def target() -> Iterator[str]:
 @pytest.mark.parametrize("line", ["get k", "set k v --ttl 5m", "incr n", "delete k", "scan k --json"])
 def test_a_short_command_imports_no_heavy_module(target: str, line: str) -> None:
     imported = imports_of(*line.split(), "--target", target)
-    assert "cacheservice.cli.entries" in imported
+    assert "cacheservice.cli.commands.entries" in imported
     assert not imported & HEAVY
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from cacheservice.cli.log import JsonFormatter, TextFormatter
+from cacheservice.cli.nodes.log import JsonFormatter, TextFormatter
 from cacheservice.rpc.builtin.calls import Methods
 from cacheservice.testing import NodeProcess, wait_until
 from tests.unit.rpc.handlers import add_handlers

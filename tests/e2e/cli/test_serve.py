@@ -11,8 +11,8 @@ import pytest
 import redis
 from pydantic import ByteSize
 
-from cacheservice.cli.serve import MemoryTooSmall, resolve_max_memory
-from cacheservice.cli.settings import unknown_variables
+from cacheservice.cli.nodes.serve import MemoryTooSmall, resolve_max_memory
+from cacheservice.cli.nodes.settings import unknown_variables
 from cacheservice.resp.lua.worker import MAX_PROCESS_BYTES
 from cacheservice.server.config import MiB, Settings
 from cacheservice.server.process.control_group import container_limit
@@ -84,7 +84,7 @@ def test_an_unknown_variable_is_reported() -> None:
             CACHESERVICE_NODE_ID="n1",
         )
     assert told.returncode == 1
-    assert " WARNING n1 cacheservice.cli.serve: CACHESERVICE_IMAGE is not a setting, and" in told.stderr
+    assert " WARNING n1 cacheservice.cli.nodes.serve: CACHESERVICE_IMAGE is not a setting, and" in told.stderr
 
 
 @pytest.mark.parametrize(

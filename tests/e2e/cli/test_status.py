@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from cacheservice.cli import status
+from cacheservice.cli.commands import status
 from cacheservice.cli.main import app
 from cacheservice.client import Client
 from cacheservice.testing import NodeProcess, ProcessCluster, free_port, wait_until

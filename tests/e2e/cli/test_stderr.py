@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cacheservice import Client
-from cacheservice.cli.log import MAX_WAITING_BYTES, BackgroundWriter
+from cacheservice.cli.nodes.log import MAX_WAITING_BYTES, BackgroundWriter
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import free_port, wait_until
 from cacheservice.testing.processes import DEADLINE_SECONDS
@@ -23,7 +23,7 @@ PORTS = 2
 @pytest.fixture(autouse=True)
 def _finish_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """In this process, `finish` returns only when the writer's thread has had its turn."""
-    monkeypatch.setattr("cacheservice.cli.log.EXIT_SECONDS", DEADLINE_SECONDS)
+    monkeypatch.setattr("cacheservice.cli.nodes.log.EXIT_SECONDS", DEADLINE_SECONDS)
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cacheservice.cli.supervisor import EXIT_NO_RESTART, Program, Supervisor
+from cacheservice.cli.nodes.supervisor import EXIT_NO_RESTART, Program, Supervisor
 
 SECONDS = 20.0
 FIRST_PAUSE = 0.001
@@ -199,7 +199,7 @@ async def test_a_stop_cancels_a_restart_that_is_due_at_the_same_moment(
 
     killed = program("import os; os.kill(os.getpid(), 9)")
     supervisor = Supervisor([killed], SECONDS, first_pause_seconds=0)
-    log, handler = logging.getLogger("cacheservice.cli.supervisor"), StopsAsTheWaitEnds()
+    log, handler = logging.getLogger("cacheservice.cli.nodes.supervisor"), StopsAsTheWaitEnds()
     caplog.set_level(logging.INFO)
     log.addHandler(handler)
     try:

@@ -14,8 +14,8 @@ import grpc
 import pytest
 from typer.testing import CliRunner, Result
 
+from cacheservice.cli.commands.scanning import Pages
 from cacheservice.cli.main import app
-from cacheservice.cli.scanning import Pages
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.cluster.channel import NodeStubs
 from cacheservice.driver.v1.driver_pb2 import GetRequest, SetRequest

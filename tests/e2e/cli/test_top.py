@@ -10,9 +10,9 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner, Result
 
+from cacheservice.cli.commands.top import ClusterReport, page, reports
 from cacheservice.cli.connecting import AllNodes
 from cacheservice.cli.main import app
-from cacheservice.cli.top import ClusterReport, page, reports
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.cluster.placement import ring_of
 from cacheservice.testing import ProcessCluster

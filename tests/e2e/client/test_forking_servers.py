@@ -132,7 +132,7 @@ import asyncio, logging, multiprocessing, os, sys, threading
 from celery.concurrency.prefork import process_destructor
 from cacheservice import Client, SyncClient
 from cacheservice.client.sync import write_behind
-from cacheservice.contrib.shared_client import SharedClient
+from cacheservice.contrib.shared.client import SharedClient
 
 write_behind.EXIT_PATIENCE_SECONDS, is_ending = 0, threading.Event()
 logging.getLogger(write_behind.__name__).addFilter(lambda _: is_ending.set())

@@ -478,13 +478,13 @@ class Rules(Shop):
 
     def test_a_value_beyond_the_limit_is_an_eviction(self):
         cache.set("b", "old")
-        with patch("cacheservice.contrib.pending_changes.MAX_BYTES", 700), self.atomic():
+        with patch("cacheservice.contrib.django.pending_changes.MAX_BYTES", 700), self.atomic():
             self.update(4)
             cache.set_many({"a": "x" * 100, "b": "x" * 100})
         assert cache.get_many("ab") == {"a": "x" * 100}
 
     def test_a_retained_value_beyond_the_limit_is_refused(self):
-        with patch("cacheservice.contrib.pending_changes.MAX_BYTES", 700), self.atomic():
+        with patch("cacheservice.contrib.django.pending_changes.MAX_BYTES", 700), self.atomic():
             self.update(4)
             caches["retained"].set("a", "fits")
             with pytest.raises(ResourceExhausted):

@@ -106,7 +106,7 @@ def test_the_oldest_supported_fastapi_passes_our_tests(tmp_path: Path) -> None:
     subprocess.run(
         [sys.executable, "-m", "pip", *install, f"fastapi=={OLDEST_FASTAPI}", "starlette==0.38.6"], check=True
     )
-    tests = ["tests/unit/contrib/test_fastapi.py", "tests/unit/contrib/test_fastapi_random_apps.py"]
+    tests = ["tests/unit/contrib/fastapi/test_cache.py", "tests/unit/contrib/fastapi/test_random_apps.py"]
     # This version goes through all headers to find one, so the tests that count hits by header do not apply.
     tests += ["-k", "not (header or request_id or 304) or dependencies"]
     done = subprocess.run(

@@ -24,9 +24,8 @@ from sqlalchemy.orm import (
 )
 
 from cacheservice import Client, SyncClient
-from cacheservice.contrib import removals
-from cacheservice.contrib.failed_writes import FailedWrites
-from cacheservice.contrib.sqlalchemy import SessionCache
+from cacheservice.contrib.shared.failed_writes import FailedWrites
+from cacheservice.contrib.sqlalchemy import SessionCache, removals
 from cacheservice.errors import CacheServiceError, Unavailable
 from cacheservice.testing import NodeProcess, wait_until
 from tests.unit.contrib.conftest import NOBODY

@@ -13,7 +13,7 @@ from typing import Any
 import yaml
 from pydantic import ByteSize, TypeAdapter
 
-from cacheservice.cli.serve import resolve_max_memory
+from cacheservice.cli.nodes.serve import resolve_max_memory
 from cacheservice.server.config import TABLES, Settings
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"

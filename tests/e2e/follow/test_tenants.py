@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from cacheservice import Client, SyncClient
 from cacheservice.cli.main import app
-from cacheservice.client.tenants import Scope
+from cacheservice.client.keys.tenants import Scope
 from cacheservice.testing import NodeProcess, wait_until
 from cacheservice.testing.mysql import Mysql
 from cacheservice.testing.postgres import Postgres

@@ -12,7 +12,7 @@ from typing import Any
 
 CLIENT_TIMEOUT_SECONDS = 30
 LIMITS: dict[str, dict[str, float]] = {
-    "cacheservice.cli.cluster": {"_SLOW_SECONDS": 600.0},
+    "cacheservice.cli.nodes.cluster": {"_SLOW_SECONDS": 600.0},
     "cacheservice.cli.connecting": {"TIMEOUT_SECONDS": 10.0},
     "cacheservice.node.cluster.timeouts": {"READ_LEASE_MS": 5_000},
     "cacheservice.node.agreement.votes": {"SAVE_MS": 10_000},

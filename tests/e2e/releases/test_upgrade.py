@@ -14,7 +14,7 @@ import redis
 
 from cacheservice import SyncClient
 from cacheservice.client.cluster.placement import ring_of
-from cacheservice.client.tenants import Scope
+from cacheservice.client.keys.tenants import Scope
 from cacheservice.driver.v1 import driver_pb2, driver_pb2_grpc
 from cacheservice.errors import ResourceExhausted
 from cacheservice.key_filters import Field, with_shapes

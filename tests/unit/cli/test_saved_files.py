@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import typer
 
-from cacheservice.cli.follow import _read_mapping
-from cacheservice.cli.serve import _load_settings
-from cacheservice.cli.sql import _read_tables
+from cacheservice.cli.commands.follow import _read_mapping
+from cacheservice.cli.commands.sql import _read_tables
+from cacheservice.cli.nodes.serve import _load_settings
 from cacheservice.client import NearCache
 from cacheservice.server.auth.rules import AccessFile
 from cacheservice.tools.follow.mapping import parse_mapping

@@ -191,7 +191,8 @@ def attempt_lifetimes(multiplexer: Multiplexer) -> list[float]:
 
 def decode_with(django_cache: Any, data: bytes) -> object:
     """Decodes without a read, so that a signal can only arrive in the serializer."""
-    from cacheservice.contrib import django_values, pickles
+    from cacheservice.contrib.django import values as django_values
+    from cacheservice.contrib.shared import pickles
 
     return django_cache._values.decode("k", pickles.sign(django_values._secrets()[0], "k", data), None)
 

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 import pytest
 
 from cacheservice import JsonCodec, PickleCodec, SyncClient
-from cacheservice.client.loading.parameters import converted
+from cacheservice.client.cached.parameters import converted
 from cacheservice.client.loading.verification import compare
 from cacheservice.client.loading.warming import Warming
 from cacheservice.client.values.values import Values

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from cacheservice.client.loading.circuit_breaker import FAILURES
-from cacheservice.contrib import lifetime, shared_client
+from cacheservice.contrib import lifetime
+from cacheservice.contrib.shared import client as shared_client
 from cacheservice.testing import NodeProcess
 
 

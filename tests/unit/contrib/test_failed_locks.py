@@ -10,8 +10,8 @@ import pytest
 from dogpile.cache import make_region
 
 from cacheservice import SyncClient
-from cacheservice.contrib import shared_client
 from cacheservice.contrib.django import CacheServiceCache
+from cacheservice.contrib.shared import client as shared_client
 from cacheservice.errors import CacheServiceError, LockUnavailable, Overloaded, PermissionDenied
 from cacheservice.server.requests.admission import Admission
 from cacheservice.testing import LocalCluster, wait_until

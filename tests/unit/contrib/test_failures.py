@@ -14,9 +14,10 @@ import pytest
 from dogpile.cache import make_region
 
 from cacheservice import SyncClient
-from cacheservice.contrib import failed_writes, shared_client
 from cacheservice.contrib.django import CacheServiceCache
 from cacheservice.contrib.fastapi import ResponseCache
+from cacheservice.contrib.shared import client as shared_client
+from cacheservice.contrib.shared import failed_writes
 from cacheservice.errors import CacheServiceError, NamespaceFull, Overloaded, PermissionDenied
 from cacheservice.server.requests.admission import Admission
 from cacheservice.testing import LocalCluster, wait_until

@@ -12,9 +12,9 @@ from django.http import HttpRequest, HttpResponse
 from fastapi import FastAPI, Response
 
 from cacheservice.client.loading.load import enclosing_loads
-from cacheservice.contrib import failed_writes
 from cacheservice.contrib.django import CacheServiceCache, OriginBusyMiddleware
 from cacheservice.contrib.fastapi import ResponseCache, origin_busy_handler
+from cacheservice.contrib.shared import failed_writes
 from cacheservice.errors import OriginBusy
 from tests.unit.contrib.conftest import open_circuit
 from tests.unit.contrib.django_cache import cache_at

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from cacheservice.cli.simulation import Simulation
+from cacheservice.cli.commands.simulation import Simulation
 from cacheservice.explain.advice import Advice, advise
 from cacheservice.explain.namespaces import CAUSES, merge_namespaces
 from cacheservice.node.misses.removals import MissCause

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cacheservice.cli.settings import InvalidSettings, load_settings
+from cacheservice.cli.nodes.settings import InvalidSettings, load_settings
 from cacheservice.server.config import Settings
 from cacheservice.server.regions.settings import regions_config
 from tests.certificates import Authority, settings_of

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from cacheservice.cli.stats import colocated_usage
-from cacheservice.cli.status import status_of_targets
+from cacheservice.cli.commands.stats import colocated_usage
+from cacheservice.cli.commands.status import status_of_targets
 from cacheservice.client import Client
 from cacheservice.server.config import Settings
 from cacheservice.v1.admin_pb2 import NamespaceUsage, StatsResponse

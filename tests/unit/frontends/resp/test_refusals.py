@@ -6,8 +6,8 @@ from time import monotonic
 import pytest
 
 from cacheservice import errors
-from cacheservice.cli.stats import _print_refusals
-from cacheservice.cli.status import _screen, status_of_targets
+from cacheservice.cli.commands.stats import _print_refusals
+from cacheservice.cli.commands.status import _screen, status_of_targets
 from cacheservice.node.collections.large import too_much_to_read
 from cacheservice.resp.database import error_reply
 from cacheservice.resp.refusals import refusal_of

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from cacheservice.client.tenants import Scope
+from cacheservice.client.keys.tenants import Scope
 from cacheservice.errors import ResourceExhausted
 from cacheservice.key_filters import of_tenant, parse, sparing, tenant_in, with_shapes
 from cacheservice.node.invalidation import older_nodes

@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import get_tracer
 
-from cacheservice.cli.log import TextFormatter
+from cacheservice.cli.nodes.log import TextFormatter
 from cacheservice.client import Client, SyncClient
 from cacheservice.driver.v1.driver_pb2 import ExchangeRequest, GetColumns, GetRequest, SetRequest
 from cacheservice.driver.v1.driver_pb2_grpc import DriverServiceStub

@@ -2,8 +2,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cacheservice.client.loading.call_keys import CallKeys
-from cacheservice.client.spelling import shorten_tag
+from cacheservice.client.cached.call_keys import CallKeys
+from cacheservice.client.keys.spelling import shorten_tag
 from cacheservice.tools.follow.mapping import parse_mapping
 
 

@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 from django.db.models import IntegerChoices, TextChoices
 
-from cacheservice.client.loading.call_keys import CallKeys
+from cacheservice.client.cached.call_keys import CallKeys
 from cacheservice.tools.follow.kinds import ColumnKind, Kind
 from cacheservice.tools.follow.mapping import parse_mapping
 from cacheservice.tools.follow.sample import Reach

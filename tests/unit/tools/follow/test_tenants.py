@@ -2,7 +2,7 @@
 
 import pytest
 
-from cacheservice.client.tenants import Scope
+from cacheservice.client.keys.tenants import Scope
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.tombstones.filtered import covers_key
 from cacheservice.tools.follow.coverage import Coverage

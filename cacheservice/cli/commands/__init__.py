@@ -1,0 +1,1 @@
+"""The commands that run no node. main.py imports each only when it is needed."""

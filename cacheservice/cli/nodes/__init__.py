@@ -1,0 +1,1 @@
+"""The commands that run nodes, with their settings, logs and child processes."""

@@ -1,0 +1,1 @@
+"""Output and keyboard input of the commands."""

@@ -1,0 +1,1 @@
+"""The parts that the adapters share. None of them imports a framework."""
