@@ -12,7 +12,7 @@ from cacheservice.node.batches.entry_block import EntryBlock, keys_and_versions
 from cacheservice.node.changes import NO_BASE, Change
 from cacheservice.node.cluster.peers import timeout_for_size_ms
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
-from cacheservice.node.rebalancing.in_flight import InFlight, ValueDelivery
+from cacheservice.node.ordering.in_flight import InFlight, ValueDelivery
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.pacer import Pacer
 from cacheservice.node.rebalancing.plan import MAX_BATCH_KEYS, batches, blocks_of, changes_of

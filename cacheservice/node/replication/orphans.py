@@ -20,7 +20,7 @@ from cacheservice.node.cluster.configuration import Configuration, covering
 from cacheservice.node.cluster.ownership import Ownership
 from cacheservice.node.cluster.transport import PeerUnreachable, Transport
 from cacheservice.node.namespaces import Guarantee, Namespaces
-from cacheservice.node.rebalancing.in_flight import InFlight
+from cacheservice.node.ordering.in_flight import InFlight
 from cacheservice.node.rebalancing.plan import add_by_primary
 from cacheservice.node.rebalancing.transfer import KEYS_PER_COMPARISON, TIMEOUT_MS
 from cacheservice.node.returning.given_up_writes import GivenUpWrites

@@ -18,7 +18,8 @@ from cacheservice.node.cluster.peers import LATE_PERCENT, attempt_ms, failure_wa
 from cacheservice.node.cluster.transport import Transport
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.namespaces import Namespaces
-from cacheservice.node.rebalancing.in_flight import InFlight, ValueDelivery
+from cacheservice.node.ordering.in_flight import InFlight, ValueDelivery
+from cacheservice.node.ordering.record_order import RecordOrder, versions_in
 from cacheservice.node.rebalancing.large_copies import LargeCopies
 from cacheservice.node.rebalancing.missed_keys import MissedKeys
 from cacheservice.node.rebalancing.pacer import Pacer
@@ -26,7 +27,6 @@ from cacheservice.node.rebalancing.pending_hints import PendingHints
 from cacheservice.node.rebalancing.refusals import Refusals
 from cacheservice.node.rebalancing.survivors import Survivors
 from cacheservice.node.replication.forked_writes import ForkedWrites
-from cacheservice.node.replication.record_order import RecordOrder, versions_in
 from cacheservice.node.replication.schedule import Schedule
 from cacheservice.node.replication.takeover import Acks, Takeover
 from cacheservice.node.replication.window import Window
@@ -74,7 +74,7 @@ class _Write:
         self.delivery: ValueDelivery | None = None
         """None while the write sends no requests."""
         self.may_overtake = True
-        """False once all earlier values of the keys have arrived; see rebalancing/in_flight.py."""
+        """False once all earlier values of the keys have arrived; see ordering/in_flight.py."""
         self.size = bytes_in(changes)
         self.charge = 0
         """The bytes that it holds of the `Window`."""

@@ -4,7 +4,7 @@ A tombstone stands for a single key, a range tombstone for all entries with a ta
 drop expired ones. Those stay in force until the node's background work calls `expire`.
 
 Full tables drop tombstones early. A deletion does not depend on its tombstone, because it waits for the
-values that it has overtaken (rebalancing/in_flight.py). An invalidation waits for none, so the highest
+values that it has overtaken (ordering/in_flight.py). An invalidation waits for none, so the highest
 dropped version is kept for each application. For DOUBT_MS, an older entry of that application from another
 node is *in doubt*:
 
