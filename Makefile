@@ -28,7 +28,7 @@ lock = $(LOCK) $(addprefix --extra ,server $(2)) pyproject.toml --constraint bui
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-grpc test test-all core unit newest compiled models slow java network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands runbook sync-client lock wheels tools clean
+.PHONY: help run demo demo-grpc test test-all core unit newest compiled models slow java network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands runbook version sync-client lock wheels tools clean
 # Two runs of tests with time limits must not share the cores.
 .NOTPARALLEL:
 
@@ -120,6 +120,8 @@ redis-commands: $(VENV)/dev # Generate the tables in docs/reference/redis-comman
 	$(BIN)/python -m scripts.write_redis_commands
 runbook: $(VENV)/test # Generate the copy of the runbook that nodes serve
 	$(BIN)/python -m scripts.write_runbook
+version: # Copy the version in pyproject.toml to the clients, the chart, the manifests and the samples
+	$(PYTHON) -m scripts.write_version
 sync-client: $(VENV)/test # Generate cacheservice/client/sync/generated.py from the async methods
 	$(BIN)/python -m scripts.write_sync_client
 # The groups share an environment, and the image has what was tested, so their versions are chosen together.

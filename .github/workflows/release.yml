@@ -1,5 +1,5 @@
-# For a tag such as v0.1.0: builds the wheels, the image and the chart, pushes the image and the chart to the
-# repository's container registry, and attaches all files to a draft release.
+# For a tag such as v1.2.3: builds the wheels, the image and the chart, pushes the image and the chart to the
+# repository's container registry, tags the Go module, and attaches all files to a draft release.
 # The jobs that build may only read. The two that may write run no code of the project or of its dependencies.
 name: Release
 
@@ -27,11 +27,14 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Check that the tag is the version of the package, of the chart and of the chart's image
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - name: Check that the tag is the version in pyproject.toml, and that all other files have it
         run: |
           grep --line-regexp --fixed-strings "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
-          grep --line-regexp --fixed-strings "version: ${GITHUB_REF_NAME#v}" deploy/helm/cacheservice/Chart.yaml
-          grep --line-regexp --fixed-strings "appVersion: \"${GITHUB_REF_NAME#v}\"" deploy/helm/cacheservice/Chart.yaml
+          make version
+          git diff --exit-code
       - name: Name the image after the repository, in lower case
         id: name
         run: echo "image=$REGISTRY/${GITHUB_REPOSITORY,,}" >> "$GITHUB_OUTPUT"
@@ -158,6 +161,16 @@ jobs:
         with:
           path: dist
           merge-multiple: true
+      # Go reads the version of a module in a subfolder from a tag that begins with that folder.
+      - name: Tag the Go module
+        run: |
+          tag="tags/clients/go/$GITHUB_REF_NAME"
+          # An earlier attempt of this job may have made the tag.
+          [ "$(gh api "repos/$GH_REPO/git/ref/$tag" --jq .object.sha)" = "$GITHUB_SHA" ] ||
+            gh api "repos/$GH_REPO/git/refs" --raw-field "ref=refs/$tag" --raw-field "sha=$GITHUB_SHA"
+        env:
+          GH_REPO: ${{ github.repository }}
+          GH_TOKEN: ${{ github.token }}
       - name: Create a draft release
         run: |
           gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --notes-file - << EOF

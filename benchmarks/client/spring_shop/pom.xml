@@ -13,7 +13,7 @@
     <dependency>
       <groupId>cacheservice</groupId>
       <artifactId>cacheservice-spring-boot-starter</artifactId>
-      <version>0.1.0</version>
+      <version>0.3.0</version>
     </dependency>
     <dependency>
       <groupId>org.springframework.boot</groupId>

@@ -3,7 +3,7 @@
   <parent>
     <groupId>cacheservice</groupId>
     <artifactId>cacheservice-parent</artifactId>
-    <version>0.1.0</version>
+    <version>0.3.0</version>
   </parent>
   <artifactId>cacheservice-client</artifactId>
   <dependencies>

@@ -26,7 +26,7 @@ labels:
   - pairs:
       app.kubernetes.io/name: cacheservice
       app.kubernetes.io/instance: cacheservice
-      app.kubernetes.io/version: "0.1.0"  # change together with the image tag
+      app.kubernetes.io/version: "0.3.0"  # change together with the image tag
       app.kubernetes.io/component: cache
       app.kubernetes.io/part-of: cacheservice
     includeSelectors: false

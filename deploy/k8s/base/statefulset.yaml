@@ -56,7 +56,7 @@ spec:
               app.kubernetes.io/instance: cacheservice
       containers:
         - name: cacheservice
-          image: cacheservice:0.1.0
+          image: cacheservice:0.3.0
           imagePullPolicy: IfNotPresent
           command: ["cacheservice", "serve"]
           envFrom:

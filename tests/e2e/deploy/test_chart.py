@@ -249,9 +249,9 @@ def test_only_changed_settings_replace_pods(tool: Tool, tmp_path: Path) -> None:
     assert the_pod(charted(tool, "--set", "replicas=9"))[0] == template
     newer = Path(shutil.copytree(CHART, tmp_path / "chart"))
     about = newer / "Chart.yaml"
-    about.write_text(about.read_text().replace("\nversion: 0.1.0", "\nversion: 0.2.0"))
+    about.write_text(about.read_text().replace("\nversion: ", "\nversion: 99.0.0 # was "))
     made = charted(tool, chart=newer)
-    assert "cacheservice-0.2.0" in str(made)
+    assert "cacheservice-99.0.0" in str(made)
     assert the_pod(made)[0] == template
     assert the_pod(charted(tool, "--set", "settings.policy=lfu"))[0] != template
 
