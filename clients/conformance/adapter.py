@@ -36,6 +36,8 @@ class Adapter:
         self.language = language
         self.recently_changed = False
         """What the latest loader was told."""
+        self.asked_keys: list[str] = []
+        """The keys that the latest loader of `get_or_load_many` was given."""
         self.loads: asyncio.Queue[int] = asyncio.Queue()
         """The ids of the requests whose loaders have been called."""
         self.stops: asyncio.Queue[int] = asyncio.Queue()
@@ -83,6 +85,7 @@ class Adapter:
             response = json.loads(line)
             if response.get("event") == "load":
                 self.recently_changed = response["recently_changed"]
+                self.asked_keys = response.get("keys", [])
                 self.loads.put_nowait(response["id"])
             elif response.get("event") == "stop":
                 self.stops.put_nowait(response["id"])

@@ -3,7 +3,9 @@
 import asyncio
 import json
 import sys
+from collections.abc import Awaitable, Set
 from contextvars import ContextVar
+from dataclasses import asdict, is_dataclass
 from email.message import Message
 from functools import partial
 from pathlib import Path
@@ -13,6 +15,7 @@ from urllib.error import HTTPError
 
 from cacheservice import Client, JsonCodec, NearCache, Tenants, Tls, recently_changed
 from cacheservice.client.locks import Lock
+from cacheservice.client.topics import Subscription
 from cacheservice.errors import CacheServiceError, DeadlineExceeded, InvalidArgument
 from cacheservice.v1.cache_pb2 import Attempt
 from clients.conformance.adapter import MAX_LINE_BYTES
@@ -20,6 +23,14 @@ from clients.conformance.adapter import MAX_LINE_BYTES
 _request_id: ContextVar[int] = ContextVar("request_id")
 _tenant: ContextVar[list[str]] = ContextVar("tenant")
 """A list of one name, so that a change shows in all copies of the context."""
+_VARIADIC = {
+    "hash.remove": "names",
+    "list.push": "elements",
+    **dict.fromkeys(("unsorted_set.add", "unsorted_set.remove"), "members"),
+    **dict.fromkeys(("unsorted_set.union", "unsorted_set.intersection"), "keys"),
+    **dict.fromkeys(("sorted_set.remove", "sorted_set.scores"), "members"),
+}
+"""The argument of each method that takes any number of them."""
 
 
 class LoaderError(Exception):
@@ -59,6 +70,7 @@ class Operations:
         self._loads: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._wait: dict[str, Any] = {}
         self._locks: dict[str, Lock] = {}
+        self._subscriptions: dict[int, Subscription[Any]] = {}
 
     async def open(
         self, ca_file: str = "", token: str = "", outage_text: str = "", answer_text: str = "", **options: Any
@@ -130,9 +142,16 @@ class Operations:
             options["background"] = True
 
         load = partial(self._load, _request_id.get())
+        return await self._loading(self.cache.get_or_load(key, load, **self._wait, **options), deadline)
+
+    async def get_or_load_many(self, keys: list[str], **options: Any) -> Any:
+        load = partial(self._load, _request_id.get())
+        return await self._loading(self.cache.get_or_load_many(keys, load, **self._wait, **options))
+
+    async def _loading(self, call: Awaitable[Any], deadline: float | None = None) -> Any:
         try:
             async with asyncio.timeout(deadline):
-                return await self.cache.get_or_load(key, load, **self._wait, **options)
+                return await call
         except Exception as error:
             if hasattr(error, "loader_text"):
                 raise LoaderError(error.loader_text) from None
@@ -140,9 +159,10 @@ class Operations:
                 raise DeadlineExceeded("the caller's deadline has passed") from None
             raise
 
-    async def _load(self, call: int, _key: str) -> Any:
+    async def _load(self, call: int, asked: str | list[str]) -> Any:
         loaded = self._loads[call] = asyncio.Future()
-        _write(id=call, event="load", recently_changed=recently_changed())
+        keys = {"keys": asked} if isinstance(asked, list) else {}
+        _write(id=call, event="load", recently_changed=recently_changed(), **keys)
         try:
             await asyncio.shield(loaded)
         except asyncio.CancelledError:
@@ -178,12 +198,53 @@ class Operations:
             return [await self.method(read)([nested] if read == "get_many" else nested)]
         return await self.cache.get_or_load(nested, lambda _: asyncio.sleep(0, value)) if nested else value
 
+    async def scan(self, prefix: str, values: bool = False) -> list[dict[str, Any]]:
+        return [
+            {name: getattr(entry, name) for name in ("key", "value", "tags", "absent", "collection")}
+            | {"version": str(entry.version), "expires": entry.ttl is not None}
+            async for entry in self.cache.scan(prefix, values=values)
+        ]
+
+    async def subscribe(self, topic: str) -> None:
+        subscription = self._subscriptions[_request_id.get()] = self.cache.subscribe(topic)
+        await subscription.begin()
+
+    async def receive(self, subscription: int) -> dict[str, Any] | None:
+        item = await self._subscriptions[subscription].receive()
+        return None if item is None else asdict(item)
+
+    async def unsubscribe(self, subscription: int) -> None:
+        self._subscriptions[subscription].close()
+
+    async def _on_collection(self, kind: str, name: str, /, key: str, **arguments: Any) -> Any:
+        collection = getattr(self.cache, kind)(key)
+        if name == "iterate":
+            return [each async for each in collection]
+        if name == "get_or_load":
+            load = partial(self._load, _request_id.get())
+            return _as_json(await self._loading(collection.get_or_load(load, **self._wait, **arguments)))
+        is_counter = (kind, name) == ("hash", "incr")
+        if is_counter:
+            arguments |= {each: int(arguments[each]) for each in ("delta", "initial") if each in arguments}
+        variadic = arguments.pop(_VARIADIC.get(f"{kind}.{name}", ""), ())
+        result = _as_json(await getattr(collection, name)(*variadic, **arguments))
+        return result | {"value": str(result["value"])} if is_counter else result
+
     def method(self, name: str) -> Any:
+        if "." in name:
+            return partial(self._on_collection, *name.split("."))
         return getattr(self, name, None) or getattr(self.cache, name)
 
     async def cancel(self, call: int) -> None:
         if call in self.running:
             self.running[call].cancel()
+
+
+def _as_json(result: Any) -> Any:
+    if is_dataclass(result) and not isinstance(result, type):
+        fields = asdict(result)
+        return fields | {"version": str(fields["version"])}
+    return list(result) if isinstance(result, Set) else result
 
 
 async def _respond(operations: Operations, request: dict[str, Any]) -> None:

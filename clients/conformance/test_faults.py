@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, suppress
 from itertools import count
 from pathlib import Path
@@ -12,12 +12,14 @@ from typing import Any, NamedTuple
 import pytest
 import pytest_asyncio
 
-from cacheservice import Client
+from cacheservice import Client, TopicMessage
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.testing import LocalCluster, ProcessCluster, free_port, wait_until
 from cacheservice.v1.cache_pb2 import Attempt, IncrementRequest
 from clients.conformance.adapter import TIMEOUT_MS, WAIT_SECONDS, Adapter, CallError, polling
+from clients.conformance.loads import in_each
 from clients.conformance.proxy import Proxy
+from clients.conformance.shop import Shop
 from tests.e2e.processes import patient_cluster, settled, wait_settled
 
 pytestmark = [pytest.mark.e2e, pytest.mark.asyncio(loop_scope="module")]
@@ -50,21 +52,27 @@ async def node() -> AsyncIterator[ProxiedNode]:
         yield ProxiedNode(f"127.0.0.1:{front}", proxy, raw)
 
 
+async def cut_off(
+    adapter: Adapter, node: ProxiedNode, is_executed: bool, operation: str, **arguments: Any
+) -> Any:
+    """Makes a call whose first attempt loses its request or its response."""
+    async with adapter.opened(node.address) as client:
+        await learn_clock(client)
+        intercepted = node.proxy.intercept(arguments["key"])
+        call = client(operation, **arguments)
+        connection = await intercepted
+        if is_executed:
+            await connection.deliver()
+        connection.cut()
+        return await call
+
+
 @pytest.mark.parametrize("is_executed", [True, False], ids=["response", "request"])
 async def test_a_write_happens_once_despite_a_lost(
     adapter: Adapter, node: ProxiedNode, key: str, is_executed: bool
 ) -> None:
-    async def interrupted(operation: str, **arguments: Any) -> Any:
-        name = f"{key}:{operation}"
-        async with adapter.opened(node.address) as client:
-            await learn_clock(client)
-            intercepted = node.proxy.intercept(name)
-            call = client(operation, key=name, **arguments)
-            connection = await intercepted
-            if is_executed:
-                await connection.deliver()
-            connection.cut()
-            return await call
+    def interrupted(operation: str, **arguments: Any) -> Awaitable[Any]:
+        return cut_off(adapter, node, is_executed, operation, key=f"{key}:{operation}", **arguments)
 
     assert await interrupted("increment", delta="1") == "1"
     assert await node.raw.get(f"{key}:increment") == b"1"
@@ -72,6 +80,95 @@ async def test_a_write_happens_once_despite_a_lost(
     assert int(await interrupted("set", value=2)) == (await node.raw.lookup(f"{key}:set")).version
     assert await interrupted("delete", if_version=str((await node.raw.set(f"{key}:delete", b"1")).version))
     assert await interrupted("rate_limit", limit=1, period_ms=3_600_000) == {"allowed": True, "remaining": 0}
+
+
+@pytest.mark.parametrize("is_executed", [True, False], ids=["response", "request"])
+async def test_a_write_of_a_collection_happens_once_despite_a_lost(
+    adapter: Adapter, node: ProxiedNode, key: str, is_executed: bool
+) -> None:
+    def interrupted(operation: str, **arguments: Any) -> Awaitable[Any]:
+        name = f"{key}:{operation.partition('.')[0]}"
+        return cut_off(adapter, node, is_executed, operation, key=name, **arguments)
+
+    assert (await interrupted("hash.incr", name="a", delta="1"))["value"] == "1"
+    assert (await interrupted("hash.set", fields={"b": 1}))["added"] == 1
+    assert (await interrupted("unsorted_set.add", members=["a"], if_version="0"))["done"]
+    assert (await interrupted("sorted_set.incr", member="a", delta=1))["value"] == 1
+    assert (await interrupted("list.push", elements=[1, 2, 3]))["size"] == 3
+    assert (await interrupted("list.pop"))["elements"] == [3]
+    assert await node.raw.list(f"{key}:list").range() == [b"1", b"2"]
+
+
+async def test_a_pop_that_is_cancelled_in_flight_loses_nothing(
+    adapter: Adapter, node: ProxiedNode, key: str
+) -> None:
+    jobs = node.raw.list(key)
+    await jobs.push(b"1", b"2", ttl=3_600, tags=["jobs"])
+    async with adapter.opened(node.address) as client:
+        await learn_clock(client)
+        intercepted = node.proxy.intercept(key)
+        call = client("list.pop", key=key, count=2, at_front=True)
+        connection = await intercepted
+        await client("cancel", call=call.id)
+        await connection.deliver()
+        connection.cut()
+        with pytest.raises(CallError, match="CANCELLED"):
+            await call
+        assert await client("list.range", key=key) == [1, 2]
+    [entry] = [each async for each in node.raw.scan(key)]
+    assert (entry.tags, entry.ttl is None) == (("jobs",), False)
+
+
+@pytest.mark.soak  # A client retries until its deadline.
+async def test_a_pop_with_an_unknown_outcome_is_undone_later(
+    adapter: Adapter, node: ProxiedNode, key: str
+) -> None:
+    jobs = node.raw.list(key)
+    await jobs.push(b"1", b"2")
+    async with adapter.opened(node.address, timeout_ms=5_000) as client:
+        await until_connected(client)
+        await learn_clock(client)
+        intercepted = node.proxy.intercept(key)
+        call = client("list.pop", key=key)
+        await (await intercepted).deliver()
+        with node.proxy.severed(), pytest.raises(CallError, match="OUTCOME_UNKNOWN"):
+            await call
+        async for _ in polling():
+            if await jobs.range() == [b"1", b"2"]:
+                break
+
+
+async def test_a_message_is_never_published_twice(adapter: Adapter, node: ProxiedNode, key: str) -> None:
+    async with node.raw.subscribe(key) as messages, adapter.opened(node.address) as client:
+        await client("publish", topic="clock", value=0)
+        intercepted = node.proxy.intercept(key)
+        call = client("publish", topic=key, value=1)
+        connection = await intercepted
+        await connection.deliver()
+        assert await messages.receive(WAIT_SECONDS) == TopicMessage(b"1")
+        connection.cut()
+        with pytest.raises(CallError, match="OUTCOME_UNKNOWN"):
+            await call
+        await node.raw.publish(key, b"2")
+        assert await messages.receive(WAIT_SECONDS) == TopicMessage(b"2")
+
+
+async def test_a_subscription_resumes_and_reports_its_gap(
+    adapter: Adapter, node: ProxiedNode, key: str
+) -> None:
+    # The runner subscribes too, so that the node goes on counting the topic's messages.
+    async with node.raw.subscribe(key), adapter.opened(node.address) as client:
+        subscription = client("subscribe", topic=key)
+        await subscription
+        await node.raw.publish(key, b"1")
+        assert await client("receive", subscription=subscription.id) == {"value": 1}
+        with node.proxy.severed():
+            receiving = client("receive", subscription=subscription.id)
+            await node.raw.publish(key, b"2")
+            await node.raw.publish(key, b"3")
+        assert await receiving == {"lost": 2}
+        await node.raw.publish(key, b"4")
+        assert await client("receive", subscription=subscription.id) == {"value": 4}
 
 
 async def test_a_lease_whose_response_was_lost_is_short(
@@ -276,3 +373,16 @@ async def test_no_call_fails_while_a_node_is(
         for each in workloads:
             calls = f"{len(each.seconds)} calls, {each.unknown_outcomes} with an unknown outcome"
             print(f"\n{fault.__name__}, {each.client}: {calls}, slowest {max(each.seconds):.2f} s", end="")
+
+
+async def test_collections_and_topics_go_on_while_a_node_is_killed(
+    adapters: list[Adapter], processes: ProcessCluster
+) -> None:
+    async with AsyncExitStack() as stack:
+        for adapter in adapters:
+            await stack.enter_async_context(adapter.opened(processes["n1"].address, tenants={"shared": []}))
+        shops = {adapter: Shop(adapter) for adapter in adapters}
+        await in_each(adapters, lambda each: shops[each].open())
+        is_killed = asyncio.create_task(asyncio.to_thread(killed, processes))
+        await in_each(adapters, lambda each: shops[each].work_through(is_killed))
+        await in_each(adapters, lambda each: shops[each].close())
