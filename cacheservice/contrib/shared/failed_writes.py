@@ -92,14 +92,14 @@ class FailedWrites:
                 if name in pending:
                     pending[name] = _Failure(scope, pending[name].is_deletion)
                 elif name != scope and (
-                    self._bytes[is_deletion] + record_bytes(name) > MAX_BYTES
+                    self._bytes[is_deletion] + _record_bytes(name) > MAX_BYTES
                     or (kind == "pattern" and len(pending) >= MAX_PATTERNS)
                 ):
                     self._report(scope, "too many to remember")
                     has_all = False
                 else:
                     pending[name] = _Failure(scope, is_deletion)
-                    self._bytes[is_deletion] += record_bytes(name)
+                    self._bytes[is_deletion] += _record_bytes(name)
         self._start()
         return has_all
 
@@ -214,7 +214,7 @@ class FailedWrites:
                         continue
                     self._circuit.succeeded()
                     if pending.get(name) is due[name]:
-                        self._bytes[pending.pop(name).is_deletion] -= record_bytes(name)
+                        self._bytes[pending.pop(name).is_deletion] -= _record_bytes(name)
                 if not self and self._removed_by_worker is not None:
                     self._removed_by_worker[0] = 1
                     self._removed_by_worker = None
@@ -267,5 +267,5 @@ class FailedWrites:
             )
 
 
-def record_bytes(name: str) -> int:
+def _record_bytes(name: str) -> int:
     return sys.getsizeof(name) + _RECORD_BYTES

@@ -1,6 +1,5 @@
 """The cached functions and the invalidations of sessions."""
 
-import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Iterator
@@ -10,7 +9,6 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from sqlalchemy import inspect as inspect_mapped
 from sqlalchemy.orm import InstanceState, Session
-from sqlalchemy.util import await_only
 
 from cacheservice import Client, SyncClient
 from cacheservice.client.cached.call_keys import CallKeys
@@ -23,7 +21,7 @@ from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.client.tenant_view import stored_load, without_tenants
 from cacheservice.client.values.arguments import checked_texts
 from cacheservice.client.values.keys import checked_keys
-from cacheservice.contrib.sqlalchemy.removals import Outdated, TaskRemovals, ThreadRemovals
+from cacheservice.contrib.sqlalchemy.removals import Outdated, Removals
 from cacheservice.contrib.sqlalchemy.sessions import HAS_CHANGES, reading, state_of, unflushed_tables
 from cacheservice.contrib.sqlalchemy.tables import ReadTables
 
@@ -47,7 +45,7 @@ class SessionCache:
     def __init__(self, cache: Client[Any] | SyncClient[Any]) -> None:
         self._cache = cache
         plain, self._tenants = without_tenants(cache)
-        self._removals = TaskRemovals(plain) if isinstance(plain, Client) else ThreadRemovals(plain)
+        self._removals = Removals(plain)
         self._host = ClientHost(plain) if isinstance(plain, Client) else SyncClientHost(plain)
 
     def _stored(self, keys: Iterable[str], tags: Iterable[str]) -> tuple[list[str], tuple[str, ...]]:
@@ -69,8 +67,8 @@ class SessionCache:
         own, named = _session(session), self._stored(keys, tags)
         if not own.in_transaction():  # The change may have been committed already, or may be still to come.
             own.begin()
-            self._remove(Outdated().add(*named), may_await=False)
-        state_of(own).outdated.setdefault(self._remove, Outdated()).add(*named)
+            self._removals.run(Outdated().add(*named), may_await=False)
+        state_of(own).outdated.setdefault(self._removals.run, Outdated()).add(*named)
 
     def cached(
         self, key: str, *, ignore: Iterable[str] = (), **options: Any
@@ -97,7 +95,7 @@ class SessionCache:
 
     def _bypasses(self, keys: CallKeys, call: _Call, may_see_changes: bool) -> bool:
         """Returns whether the call must run without the cache, and counts it then."""
-        outdated = state_of(call.session).outdated.get(self._remove)
+        outdated = state_of(call.session).outdated.get(self._removals.run)
         if outdated is None and not may_see_changes:
             return False
         bound = keys.call(call.arguments, call.keywords)
@@ -113,9 +111,9 @@ class SessionCache:
         cached = through_cache(load)
 
         def call(*arguments: Any, **keywords: Any) -> Any:
-            if self._removals:
+            if failed := self._removals.failed:
                 bound = keys.call(arguments, keywords)
-                if self._removals.covers(*self._stored_load(bound.key, keys.tags(bound))):
+                if failed.covers(*self._stored_load(bound.key, keys.tags(bound))):
                     own = functools.partial(keys.function, *bound.arguments, **bound.keywords)
                     loader = _keep_async if isinstance(self._cache, Client) else _keep
                     return self._cache.get_or_load(throwaway_key(bound.key), functools.partial(loader, own))
@@ -128,14 +126,6 @@ class SessionCache:
             key, options = stored_load(self._tenants.scope(), key, CachingOptions(tags=tags))
             tags = options.tags
         return key, tags
-
-    def _remove(self, outdated: Outdated, may_raise: bool = True, *, may_await: bool = True) -> None:
-        if isinstance(self._removals, TaskRemovals):
-            task = self._removals.start(outdated, may_raise=may_raise and may_await)
-            if may_await:  # The shield completes them even if the request is cancelled.
-                await_only(asyncio.shield(task))
-        else:
-            self._removals.run(outdated, may_raise=may_raise)
 
 
 def _keep(load: Callable[[], Any], _key: str) -> Any:

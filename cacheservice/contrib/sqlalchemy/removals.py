@@ -2,16 +2,18 @@
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, Self
 
+from sqlalchemy.util import await_only
+
 from cacheservice import Client, SyncClient
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
+from cacheservice.client.sync.client import blocking_twin
+from cacheservice.client.sync.nodes import run_to_completion
 from cacheservice.contrib.lifetime import is_long_lived
-from cacheservice.contrib.shared import failed_writes
 from cacheservice.contrib.shared.failed_writes import FailedWrites, Kind
-from cacheservice.errors import TRANSIENT, CacheServiceError, Unavailable
+from cacheservice.errors import TRANSIENT, CacheServiceError
 from cacheservice.limits import MAX_INVALIDATED_TAGS
 from cacheservice.util.name_set import NameSet
 
@@ -39,101 +41,47 @@ class Outdated:
                 yield kind, part
 
 
-class ThreadRemovals:
-    def __init__(self, cache: SyncClient[Any]) -> None:
-        self._cache = cache
-        self._failed = FailedWrites(cache, CircuitBreaker())
+class Removals:
+    """The first attempt is the application's own call. A thread repeats those that fail."""
 
-    def __bool__(self) -> bool:
-        return bool(self._failed)
-
-    def covers(self, key: str, tags: Iterable[str]) -> bool:
-        """Whether the entry is still to be removed, and so counts as a miss."""
-        return self._failed.covers(key, tags)
-
-    def run(self, outdated: Outdated, *, may_raise: bool) -> None:
-        """Without `may_raise`, it logs the error of a removal that is neither done nor queued."""
-        outage, lost = None, None
-        for kind, names in outdated:
-            if (error := outage or self._attempt(kind, names)) is not None:
-                # The other calls would add up their timeouts.
-                outage = error if isinstance(error, TRANSIENT) else None
-                if not (outage and is_long_lived() and self._failed.add(kind, names, _scope(names))):
-                    lost = error
-        _report(lost, may_raise=may_raise)
-
-    def _attempt(self, kind: Kind, names: list[str]) -> CacheServiceError | None:
-        try:
-            _send(self._cache, kind, names)
-        except CacheServiceError as error:
-            return error
-        return None
-
-
-class TaskRemovals:
-    def __init__(self, cache: Client[Any]) -> None:
+    def __init__(self, cache: Client[Any] | SyncClient[Any]) -> None:
         self._cache = cache
         self._tasks: set[asyncio.Task[None]] = set()
-        self._failed: list[tuple[Kind, list[str]]] = []
-        self._pending = Counter[tuple[Kind, str]]()
-        self._bytes = 0
+        self.failed = FailedWrites(
+            blocking_twin(cache) if isinstance(cache, Client) else cache, CircuitBreaker()
+        )
 
-    def __bool__(self) -> bool:
-        return bool(self._failed)
+    def run(self, outdated: Outdated, may_raise: bool = True, *, may_await: bool = True) -> None:
+        """Without `may_raise`, it logs the error of a removal that is neither done nor queued.
 
-    def covers(self, key: str, tags: Iterable[str]) -> bool:
-        return ("key", key) in self._pending or any(("tag", tag) in self._pending for tag in tags)
-
-    def start(self, outdated: Outdated, *, may_raise: bool) -> asyncio.Task[None]:
-        """Returns a task that does what `ThreadRemovals.run` does."""
-        return self._spawn(self._run(outdated, may_raise=may_raise))
-
-    def _spawn(self, work: Any) -> asyncio.Task[None]:
-        self._tasks.add(task := asyncio.create_task(work))
+        `may_await` says whether the caller runs in the greenlet of an AsyncSession, if it has one.
+        """
+        if not isinstance(self._cache, Client):
+            run_to_completion(self._run(outdated, may_raise=may_raise))
+            return
+        self._tasks.add(task := asyncio.create_task(self._run(outdated, may_raise=may_raise and may_await)))
         task.add_done_callback(self._tasks.discard)
-        return task
+        if may_await:  # The shield completes them even if the request is cancelled.
+            await_only(asyncio.shield(task))
 
     async def _run(self, outdated: Outdated, *, may_raise: bool) -> None:
         outage, lost = None, None
         for kind, names in outdated:
             if (error := outage or await self._attempt(kind, names)) is not None:
+                # The other calls would add up their timeouts.
                 outage = error if isinstance(error, TRANSIENT) else None
-                if not (outage and is_long_lived() and self._queue(kind, names)):
+                if not (outage and is_long_lived() and self.failed.add(kind, names, _scope(names))):
                     lost = error
         _report(lost, may_raise=may_raise)
 
     async def _attempt(self, kind: Kind, names: list[str]) -> CacheServiceError | None:
         try:
-            await _send(self._cache, kind, names)
+            sent = _send(self._cache, kind, names)
+            if isinstance(self._cache, Client):
+                await sent
         except CacheServiceError as error:
             return error
         return None
-
-    def _queue(self, kind: Kind, names: list[str]) -> bool:
-        if self._bytes + _size(names) > failed_writes.MAX_BYTES:
-            return False
-        if not self._failed:
-            self._spawn(self._retry())
-        self._failed.append((kind, names))
-        self._pending.update((kind, name) for name in names)
-        self._bytes += _size(names)
-        return True
-
-    async def _retry(self) -> None:
-        try:
-            while self._failed:
-                error = await self._attempt(*self._failed[0])
-                if isinstance(error, TRANSIENT):
-                    await asyncio.sleep(failed_writes.RETRY_SECONDS)
-                else:
-                    kind, names = self._failed.pop(0)
-                    self._pending -= Counter((kind, name) for name in names)
-                    self._bytes -= _size(names)
-                    _report(error, may_raise=False)
-        finally:
-            if self._failed:
-                self._failed, self._pending, self._bytes = [], Counter(), 0
-                _report(Unavailable("the event loop has ended before the cache was back"), may_raise=False)
 
 
 def _send(cache: Any, kind: Kind, names: list[str]) -> Any:
@@ -143,10 +91,6 @@ def _send(cache: Any, kind: Kind, names: list[str]) -> Any:
 def _scope(names: list[str]) -> str:
     """The prefix that the log advises to flush."""
     return names[0].partition(":")[0] + ":"
-
-
-def _size(names: list[str]) -> int:
-    return sum(map(failed_writes.record_bytes, names))
 
 
 def _report(error: CacheServiceError | None, *, may_raise: bool) -> None:

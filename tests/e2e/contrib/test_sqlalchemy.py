@@ -350,6 +350,39 @@ async def test_an_entry_is_a_miss_while_its_invalidation_waits(
             )
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_waiting_invalidations_hold_a_key_once_and_are_repeated_together(
+    is_async: bool, node: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_down, delete, repeats = True, FailedWrites._delete, []
+
+    def lost(*_names: object) -> None:
+        raise Unavailable("the call was lost")
+
+    def repeat(queue: FailedWrites, kind: Any, names: list[str]) -> Any:
+        if is_down or len(names) < len(keys):  # An attempt may have begun before the last commit.
+            lost()
+        repeats.append(sorted(names))
+        return delete(queue, kind, names)
+
+    monkeypatch.setattr(removals, "is_long_lived", lambda: True)
+    monkeypatch.setattr(removals, "_send", lost)
+    monkeypatch.setattr(FailedWrites, "_delete", repeat)
+    monkeypatch.setattr("cacheservice.contrib.shared.failed_writes.MAX_BYTES", 2_000)
+    keys = [f"merged{is_async}:{name}" for name in "abc"]
+    with SyncClient(node, timeout=10) as blocking:
+        async with Client(node, timeout=10) as client, AsyncSession() as session:
+            cache = SessionCache(client if is_async else blocking)
+            await client.set_many(dict.fromkeys(keys, b"old"))
+            for key in keys * 20:
+                await session.begin()
+                cache.invalidate(session, key)
+                await session.commit()
+            is_down = False
+            await asyncio.to_thread(wait_until, lambda: not blocking.get_many(keys), "all are removed")
+    assert repeats == [keys]
+
+
 @pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
 async def test_async_sessions(shop: Shop, node: str) -> None:
     engine = create_async_engine(shop.sessions.kw["bind"].url.set(drivername="sqlite+aiosqlite"))
