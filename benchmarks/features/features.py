@@ -18,6 +18,7 @@ input, and a large one of ten times the size. The four take turns, and every res
 time divided by the peer's, as the median of the rounds, and pairs of figures are "ours / the peer's". Growth
 is the time for the large input divided by that for the small one, and ours is marked if it is above 13. A
 server's CPU time leaves out its child processes, in which a node runs Lua and Valkey writes an RDB file.
+In the rows named "CPU of 64 callers", the time is the CPU time of the client's own process.
 """
 
 import argparse
@@ -54,7 +55,7 @@ INTERFACES = {
     "tasks": Interface(python_rows.CONCURRENT_ROWS, partial(nullcontext, python.asynchronous)),
     "go": Interface(workers.CLIENT_ROWS, partial(workers.go, "client")),
     "typescript": Interface(workers.CLIENT_ROWS, workers.node, 0.3),
-    "java": Interface(workers.JAVA_ROWS, workers.java, 1.0),
+    "java": Interface(workers.CLIENT_ROWS, workers.java, 1.0),
     "redis": Interface(redis_port.ROWS, partial(nullcontext, redis_port.driver)),
     "cli": Interface(command_line.ROWS, command_line.start),
 }

@@ -23,6 +23,8 @@ from cacheservice.testing import ProcessCluster
 
 PREPARED_ITEMS = 12_800
 """About the most entries or members that are written for a turn, unless each caller needs more."""
+CPU_TURN_SECONDS = 0.1
+"""The least CPU time in a turn that measures it, so that the turn has its share of garbage collections."""
 
 Caller = Callable[[Sequence[str], int], Awaitable[float]]
 """Makes so many calls, with the keys in a cycle. Checks the results, and returns the seconds of the calls."""
@@ -109,6 +111,7 @@ async def measure(
 ) -> Result:
     """Raises RuntimeError if a call has not done its work."""
     sizes = [row.size.small] * 2 + [row.size.small * FACTOR] * 2
+    seconds = max(seconds, CPU_TURN_SECONDS) if row.times_cpu else seconds
     async with AsyncExitStack() as stack:
         takers = [
             await stack.enter_async_context(taker(driver, row, *each))

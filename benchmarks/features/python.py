@@ -54,12 +54,13 @@ def caller(callers: Callable, row: Row, client: Any, size: int) -> Caller:
     """`callers` is `threads` or `tasks`."""
     call = row.ours if isinstance(client, Client | SyncClient) else row.theirs
     make_calls = callers(row.callers, lambda client, key: call(client, key, size), client)
+    clock = time.process_time if row.times_cpu else time.perf_counter
 
     async def run(keys: Sequence[str], calls: int) -> float:
         keys = list(islice(cycle(keys), calls))
-        began = time.perf_counter()
+        began = clock()
         results = await make_calls(keys)
-        seconds = time.perf_counter() - began
+        seconds = clock() - began
         for result in results:
             if not has_worked(result, row.items_at(size)):
                 raise RuntimeError(f"a call has not done its work: it returned {result!r:.200}")

@@ -333,7 +333,12 @@ ROWS = (
     *(row._replace(name=f"{row.name}, large", size=_LARGE[row.name]) for row in _ROWS if row.name in _LARGE),
     *_BULK_ROWS,
 )
-CONCURRENT_ROWS = tuple(row._replace(callers=32) for row in _ROWS)
+CPU_ROWS = tuple(
+    row._replace(name=f"{row.name}, CPU of 64 callers", callers=64, times_cpu=True)
+    for row in _ROWS
+    if row.name in ("get", "set")
+)
+CONCURRENT_ROWS = (*(row._replace(callers=32) for row in _ROWS), *CPU_ROWS)
 
 
 def named(names: str) -> list[Row]:

@@ -84,6 +84,8 @@ class Row(NamedTuple):
     leaves: Callable[[redis.Redis, str, int], object] | None = None
     """For a call whose result proves nothing: whether the server shows its work in the end."""
     callers: int = 1
+    times_cpu: bool = False
+    """Whether its time is the CPU time of the client's process, with all threads, and not the clock's."""
 
     def items_at(self, size: int) -> int:
         return {ALL: size, HALF: size // 2}.get(self.items, self.items)
