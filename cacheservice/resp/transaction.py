@@ -191,6 +191,7 @@ def build(
     check_command_count(commands)
     if writes:
         operation.request_id, operation.may_pop = next_request_id(), may_pop
+        operation.only_deletes = not watched and all(lookup(args).name in DELETIONS for args in commands)
     return operation
 
 
@@ -211,6 +212,7 @@ def build_on_key(key: str, args: list[bytes], version: int, database: int) -> Tr
     operation = Transaction(reads, declared if found.writes is FIRST else _NO_KEYS, request.run, request)
     if operation.writes:
         operation.request_id, operation.may_pop = next_request_id(), found.name in POPS
+        operation.only_deletes = found.name in DELETIONS
     return operation
 
 

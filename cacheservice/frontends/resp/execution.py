@@ -120,7 +120,7 @@ async def run_slices(context: CommandContext, slices: Iterable[list[bytes]]) -> 
 
 
 async def delete_names(context: CommandContext, names: list[bytes], cause: DeleteCause | None = None) -> int:
-    """Unlike a transaction, a `Delete` has no completion record: after a failover, the count may be low."""
+    """Deletes the keys one by one, and returns how many had an entry."""
     deletes: list[Delete] = []
     for index, name in enumerate(names):
         if index % COMMANDS_PER_STEP == 0:

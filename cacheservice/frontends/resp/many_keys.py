@@ -1,7 +1,4 @@
-"""DEL and EXISTS of any number of keys, which are executed in slices while they arrive.
-
-After a failover, a DEL of more than 1,000 keys may report fewer than it has deleted.
-"""
+"""DEL and EXISTS of any number of keys, which are executed in slices while they arrive."""
 
 import marshal
 import zlib

@@ -21,6 +21,7 @@ from cacheservice.node.deferred import Deferred, MaybeDeferred, T, then
 from cacheservice.node.namespaces import Namespaces
 from cacheservice.node.operations import (
     CollectionRead,
+    Delete,
     Get,
     GetResult,
     Operation,
@@ -180,10 +181,17 @@ class Coordinator:
                 attempt_ms = max(attempt_ms, each.timeout_ms)
                 if isinstance(each, Transaction):
                     has_pops = has_pops or each.may_pop
-                elif isinstance(each, WriteCollection) and each.is_pop and self._needs_id(each):
+                elif (
+                    isinstance(each, WriteCollection)
+                    and each.is_pop
+                    and not each.lease_token
+                    and self._needs_id(each)
+                ):
                     each.idempotent = False  # An idempotency key would not return the elements.
                     if len(operations) == 1:  # A batch has no room for a late result.
                         return self._queue_pop(each, timeout_ms)
+                    each.request_id = self._pop_slots.take_plain()
+                elif isinstance(each, Delete) and self._needs_id(each):
                     each.request_id = self._pop_slots.take_plain()
             elif isinstance(each, ReadCollection) and each.join is not None:
                 has_joins = True
@@ -193,11 +201,11 @@ class Coordinator:
         results = self.route(operations, timeout_ms, MAX_HOPS, term, may_batch)
         return self._with_joins(operations, results, timeout_ms) if has_joins else results
 
-    def _needs_id(self, pop: WriteCollection) -> bool:
-        """Whether a pop has no request id, and may have to be retried."""
+    def _needs_id(self, write: Write) -> bool:
+        """Whether a pop or a deletion has no request id, and may have to be retried."""
         ownership, has_journal = self._ownership, self._shard.disk.has_journal
-        return not (pop.request_id or pop.lease_token) and (
-            ownership.needs_replication or has_journal or not ownership.is_primary(pop.key)
+        return not write.request_id and (
+            ownership.needs_replication or has_journal or not ownership.is_primary(write.key)
         )
 
     def _execute_pops(

@@ -15,7 +15,7 @@ class PopSlots:
         return self._free.pop() if self._free else pop_ids.in_slot(self.take_plain())
 
     def take_plain(self) -> int:
-        """Returns an id without a slot, for a pop whose result nobody would fetch."""
+        """Returns an id without a slot, for a write whose result nobody would fetch."""
         self._unused += 1
         return self._unused
 

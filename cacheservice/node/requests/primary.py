@@ -358,7 +358,15 @@ class Primary:
         if applied.changes and len(operation.keys) >= max_keys:
             raise too_large()
         max_bytes = room.limit - room.used if position else self.max_response_bytes
-        result, changes = self.transactions.execute(operation, refusal, max_bytes, self.observer, max_keys)
+        try:
+            result, changes = self.transactions.execute(
+                operation, refusal, max_bytes, self.observer, max_keys
+            )
+        except CacheServiceError as error:
+            if not writing.deletes_anyway(self._shard, operation, error):
+                raise
+            removals = [self._apply_one(Delete(key))[1] for key in operation.keys]
+            result, changes = error.without_traceback(), [each for each in removals if each is not None]
         if not changes:
             return result
         for change in changes:
@@ -540,6 +548,8 @@ class Primary:
         try:
             result, change = writing.apply(shard, operation)
         except CacheServiceError as error:
+            if writing.deletes_anyway(shard, operation, error):
+                return error.without_traceback(), self._apply_one(Delete(key))[1]
             if not writing.outdates(shard, operation, error):
                 raise
             return error.without_traceback(), self._apply_one(Delete(key, 0, DeleteCause.TOO_LARGE))[1]

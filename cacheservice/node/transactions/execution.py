@@ -15,7 +15,7 @@ from cacheservice.node.collections.edit import Edit, composed
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import pack_collection, start_of
 from cacheservice.node.operations import Run, Success, Transaction, TransactionResult, result_bytes
-from cacheservice.node.shard import collections, large, merging, room
+from cacheservice.node.shard import collections, large, merging, room, writing
 from cacheservice.node.shard.completions import as_retried, pack_result, unpack_result
 from cacheservice.node.shard.observer import Deleter
 from cacheservice.node.shard.shard import Shard
@@ -116,11 +116,13 @@ def _check_undeclared(shard: Shard, operation: Transaction, now: int, max_keys: 
 
 def _recorded(shard: Shard, operation: Transaction, now: int) -> Success | None:
     """Returns the result of an earlier attempt, or None if this one may be executed."""
-    records = [shard.completions.recall(operation, key, False, now) for key in operation.keys]
+    records = [writing.recall(shard, operation, key, now) for key in operation.keys]
     if all(record is None for record in records):
         return None
     results = [unpack_result(operation, record) for record in records if record is not None]
     if len(results) < len(operation.keys):
+        if operation.only_deletes and not shard.namespaces.of(operation.key).is_retained:
+            return None
         raise OutcomeUnknown("another attempt of this transaction came first, and its result is lost")
     return results[0]
 

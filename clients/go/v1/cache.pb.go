@@ -3408,9 +3408,10 @@ func (x *Gap) GetLost() uint64 {
 // Makes a write safe to retry: it is executed at most once, whichever nodes its attempts reach, and a retry gets the
 // original response. Nodes keep responses for a minute, as far as their memory for them allows.
 //
-// Exceptions: a first attempt that has changed nothing is evaluated again. So is an unconditional Set, Delete
-// or Touch outside strict namespaces. Writes with a lease_token ignore this message. If a retry fails because of the
-// entry, as with WRONG_KIND, attempts that arrive later get the same error.
+// Exceptions: a first attempt that has changed nothing is evaluated again. So is an unconditional Set or Touch outside
+// strict namespaces, and a Delete of a cached key whose response is no longer kept. Writes with a lease_token ignore
+// this message. If a retry fails because of the entry, as with WRONG_KIND, attempts that arrive later get the same
+// error.
 type Attempt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A random number that is the same in all attempts; 0 for none. Only its low 62 bits count.
