@@ -1,6 +1,6 @@
 """Generates the Python stubs below a folder, such as the repository: `python generate_stubs.py .`.
 
-Runs in an environment with the group `stubs`, which holds the oldest protobuf that the project supports:
+Runs in an environment with the group `stubs`, whose protobuf is the lower bound in pyproject.toml:
 generated code refuses a runtime older than itself.
 """
 

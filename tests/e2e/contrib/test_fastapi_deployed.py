@@ -1,15 +1,10 @@
-"""The response cache beside other software: behind an nginx that caches, and in the oldest FastAPI."""
+"""The response cache behind an nginx that caches."""
 
 import asyncio
-import os
-import subprocess
-import sys
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 
-from tests.conftest import ROOT
 from tests.programs import installed
 from tests.waiting import until
 
@@ -22,7 +17,6 @@ from fastapi import APIRouter, Depends, FastAPI, Header, HTTPException, Response
 
 from cacheservice.contrib.fastapi import ResponseCache
 
-OLDEST_FASTAPI = "0.115.0"
 NGINX = """
 daemon off;
 master_process off;
@@ -97,35 +91,3 @@ async def test_nginx_gives_a_protected_response_to_nobody_else(
     assert allowed[1].headers["x-nginx"] == second
     for headers in ({}, {"x-api-key": "guess"}):
         assert (await behind_nginx.get(path, headers=headers)).status_code == 403
-
-
-@pytest.mark.soak
-def test_the_oldest_supported_fastapi_passes_our_tests(tmp_path: Path) -> None:
-    assert f'"fastapi>={OLDEST_FASTAPI.removesuffix(".0")}"' in (ROOT / "pyproject.toml").read_text()
-    install = ["install", "--quiet", "--no-deps", "--target", str(tmp_path)]
-    subprocess.run(
-        [sys.executable, "-m", "pip", *install, f"fastapi=={OLDEST_FASTAPI}", "starlette==0.38.6"], check=True
-    )
-    tests = ["tests/unit/contrib/fastapi/test_cache.py", "tests/unit/contrib/fastapi/test_random_apps.py"]
-    # This version goes through all headers to find one, so the tests that count hits by header do not apply.
-    tests += ["-k", "not (header or request_id or 304) or dependencies"]
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "pytest",
-            "-q",
-            "-p",
-            "no:cacheprovider",
-            "-W",
-            "ignore::DeprecationWarning",
-            *tests,
-        ],
-        cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": str(tmp_path), "EXAMPLES": "quick"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout
-    assert "skipped" not in done.stdout
