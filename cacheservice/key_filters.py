@@ -1,8 +1,7 @@
 """Filters, with which an invalidation covers only some of the keys that have its prefix.
 
 A filter is a part of the invalidation's *pattern*: the prefix, a mark, and a JSON object. So it travels and
-is stored wherever a prefix is. A version without filters takes such a pattern for a prefix that no key has,
-and removes nothing. Files hold patterns, so the meaning of one must never change.
+is stored wherever a prefix is. Files hold patterns, so the meaning of one must never change.
 
 A flush lists the namespaces that it spares, and a follower gives the shapes of its keys. Watchers and near
 caches hear of the whole prefix. A prefix can have 256 different filters within ten minutes.
@@ -12,17 +11,15 @@ The patterns `of_tenant` have no such limit: a node recognizes them, and finds t
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from cacheservice.errors import INVALIDATION_KEY, REFUSED, FailedPrecondition, InvalidArgument
+from cacheservice.errors import InvalidArgument
 from cacheservice.keys import RESERVED, TENANT_MARK
 
-FILTER_PROTOCOL: Final = 16
-"""The first protocol between nodes that has filters."""
 MAX_FIELDS: Final = 64
 """Maximum number of fields in all shapes of a filter."""
 _MAX_ATTEMPTS: Final = 1_000
@@ -125,16 +122,6 @@ def has_filter(pattern: str) -> bool:
 def prefix_of(pattern: str) -> str:
     """Returns the prefix of all keys that the pattern covers."""
     return pattern.partition(_MARK)[0]
-
-
-def check_protocols(protocols: Mapping[str, int]) -> None:
-    """Raises FailedPrecondition if one of the nodes is known to have a version without filters."""
-    if old := sorted(node_id for node_id, each in protocols.items() if 0 < each < FILTER_PROTOCOL):
-        raise FailedPrecondition(
-            f"nothing was removed: the version of {', '.join(old)} cannot spare any keys. "
-            "Finish the upgrade of the nodes, or invalidate a prefix",
-            **{INVALIDATION_KEY: REFUSED},
-        )
 
 
 def parse(pattern: str) -> KeyFilter:

@@ -45,7 +45,6 @@ from cacheservice.client.cluster.nodes import Nodes, is_inconclusive
 from cacheservice.client.cluster.placement import Placement
 from cacheservice.client.collections.pops import Pops
 from cacheservice.client.collections.requests import name_of
-from cacheservice.client.flushing import describe, require_filters, send_flush
 from cacheservice.client.invalidations import CACHED_KEYS, FailedInvalidations, Invalidation
 from cacheservice.client.loading.load import ENCLOSING, in_loader
 from cacheservice.client.loading.repeats import Repeats
@@ -75,12 +74,12 @@ from cacheservice.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from cacheservice.key_filters import has_filter
 from cacheservice.rpc.channel import CallFailed
 from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2 import READ_PREFERENCE_NEAREST
+from cacheservice.v1.cluster_pb2 import DescribeRequest
 
 Response = TypeVar("Response")
 ReadPreference = Literal["owner", "nearest"]
@@ -502,14 +501,13 @@ class Commands(ABC, Generic[Value]):
             request = pb.InvalidatePrefixRequest(prefix=checked_text("prefix", prefix))
             request.over_seconds = checked_seconds("over", over)
             self._repeats.of_prefix(request.prefix, request.over_seconds)
-
-            async def invalidate(node: NodeStubs, timeout: float, metadata: Metadata) -> Any:
-                if has_filter(request.prefix):
-                    topology, timeout = await describe(node, timeout, self.nodes.time)
-                    require_filters(topology)
-                return await node.cache.InvalidatePrefix(request, timeout=timeout, metadata=metadata)
-
-            return await self._invalidate(invalidate, request.over_seconds, request.prefix)
+            return await self._invalidate(
+                lambda node, timeout, metadata: node.cache.InvalidatePrefix(
+                    request, timeout=timeout, metadata=metadata
+                ),
+                request.over_seconds,
+                request.prefix,
+            )
 
     async def flush_all(self, *, over: Duration = None, all_namespaces: bool = False) -> Invalidated:
         """Empties the cache of all applications, like `cacheservice flush`, whose rights it needs.
@@ -521,8 +519,15 @@ class Commands(ABC, Generic[Value]):
         request = admin_pb2.FlushRequest(
             over_seconds=checked_seconds("over", over), all_namespaces=all_namespaces
         )
+
+        async def flush(node: NodeStubs, timeout: float, metadata: Metadata) -> Any:
+            deadline = self.nodes.time() + timeout
+            if not request.cluster_id:
+                described = await node.cluster.Describe(DescribeRequest(), timeout=timeout)
+                request.cluster_id = described.topology.cluster_id
+            return await node.admin.Flush(request, timeout=deadline - self.nodes.time(), metadata=metadata)
+
         with self._telemetry.span("flush_all"):
-            flush = partial(send_flush, request, self.nodes.time)
             return await self._invalidate(flush, request.over_seconds, "" if all_namespaces else CACHED_KEYS)
 
     async def _invalidate(

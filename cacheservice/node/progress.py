@@ -49,7 +49,7 @@ class ProgressReporter:
             not flusher.is_behind,
             # The end of a handoff looks for a key's hints only on its present owners.
             0 if replicator.hints.has_inherited else self.handoff.completed,
-            self.has_dropped_hints() or self.agreement.vote.accepted.has_unknown_delay,
+            self.has_dropped_hints(),
             self.reconciliation.has_gap,
             has_failing_disk=is_unfit and not self.reconciliation.is_pending,
             unsent_to=self.observer().unsent_to(),

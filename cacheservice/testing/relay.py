@@ -80,7 +80,7 @@ class Relay:
         """Closes the open connections."""
         for task in self._serving:
             task.cancel()
-        await asyncio.gather(*self._serving)
+        await asyncio.gather(*self._serving, return_exceptions=True)
 
     async def _connect(self) -> Streams:
         return await asyncio.open_connection("127.0.0.1", self.to)
@@ -91,8 +91,7 @@ class Relay:
         assert task is not None
         self._serving.add(task)
         task.add_done_callback(self._serving.discard)
-        # Python 3.11 logs an error if this task ends as cancelled, as it does when its loop ends.
-        with closing(writer), suppress(ConnectionError, asyncio.CancelledError):
+        with closing(writer), suppress(ConnectionError):
             there, to = await self._connect()
             with closing(to):
                 await asyncio.gather(self._pass(reader, to), self._pass(there, writer, is_back=True))

@@ -1494,7 +1494,7 @@ class FlushRequest(_message.Message):
     over_seconds: _builtins.float
     """As InvalidateTagRequest.over_seconds."""
     all_namespaces: _builtins.bool
-    """True: it spares no namespace. A node whose Member.protocol is below 16 never spares any."""
+    """True: it spares no namespace."""
     def __init__(
         self,
         *,

@@ -5,7 +5,7 @@ import warnings
 
 from cacheservice.v1 import admin_pb2 as cacheservice_dot_v1_dot_admin__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class AdminServiceStub(object):
+class AdminServiceStub:
     """Operation of nodes.
     """
 
@@ -82,7 +82,7 @@ class AdminServiceStub(object):
                 _registered_method=True)
 
 
-class AdminServiceServicer(object):
+class AdminServiceServicer:
     """Operation of nodes.
     """
 
@@ -132,8 +132,8 @@ class AdminServiceServicer(object):
 
     def Flush(self, request, context):
         """Removes the entries on all nodes, except those of journaled, strict and noeviction namespaces. Idempotent.
-        Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), if it would
-        spare all namespaces, or if a member's version cannot spare any. Otherwise it fails like CacheService.InvalidateTag.
+        Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), or if it
+        would spare all namespaces. Otherwise it fails like CacheService.InvalidateTag.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -212,7 +212,7 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class AdminService(object):
+class AdminService:
     """Operation of nodes.
     """
 

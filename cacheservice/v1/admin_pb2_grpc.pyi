@@ -53,8 +53,8 @@ class AdminServiceStub:
     """Writes the node's entries to its snapshot folder. Idempotent."""
     Flush: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FlushRequest, _admin_pb2.FlushResponse]
     """Removes the entries on all nodes, except those of journaled, strict and noeviction namespaces. Idempotent.
-    Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), if it would
-    spare all namespaces, or if a member's version cannot spare any. Otherwise it fails like CacheService.InvalidateTag.
+    Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), or if it
+    would spare all namespaces. Otherwise it fails like CacheService.InvalidateTag.
     """
     Relay: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]
     """Passes a request on to another member and returns its response or its error, for callers that reach only one
@@ -89,8 +89,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Writes the node's entries to its snapshot folder. Idempotent."""
     Flush: _aio.UnaryUnaryMultiCallable[_admin_pb2.FlushRequest, _admin_pb2.FlushResponse]  # type: ignore[assignment]
     """Removes the entries on all nodes, except those of journaled, strict and noeviction namespaces. Idempotent.
-    Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), if it would
-    spare all namespaces, or if a member's version cannot spare any. Otherwise it fails like CacheService.InvalidateTag.
+    Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), or if it
+    would spare all namespaces. Otherwise it fails like CacheService.InvalidateTag.
     """
     Relay: _aio.UnaryUnaryMultiCallable[_admin_pb2.RelayRequest, _admin_pb2.RelayResponse]  # type: ignore[assignment]
     """Passes a request on to another member and returns its response or its error, for callers that reach only one
@@ -164,8 +164,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.FlushResponse, _abc.Awaitable[_admin_pb2.FlushResponse]]:
         """Removes the entries on all nodes, except those of journaled, strict and noeviction namespaces. Idempotent.
-        Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), if it would
-        spare all namespaces, or if a member's version cannot spare any. Otherwise it fails like CacheService.InvalidateTag.
+        Fails with FAILED_PRECONDITION unless the request has the cluster's id (reason CLUSTER_ID_MISMATCH), or if it
+        would spare all namespaces. Otherwise it fails like CacheService.InvalidateTag.
         """
 
     @_abc_1.abstractmethod

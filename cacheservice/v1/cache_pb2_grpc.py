@@ -5,7 +5,7 @@ import warnings
 
 from cacheservice.v1 import cache_pb2 as cacheservice_dot_v1_dot_cache__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class CacheServiceStub(object):
+class CacheServiceStub:
     """Reads, writes and invalidates entries. Any node serves any key. Calls may be repeated unless they say otherwise.
 
     - Keys are UTF-8 text of 1 to 3,072 bytes. The text before the first ":" is a key's namespace, whose settings
@@ -127,7 +127,7 @@ class CacheServiceStub(object):
                 _registered_method=True)
 
 
-class CacheServiceServicer(object):
+class CacheServiceServicer:
     """Reads, writes and invalidates entries. Any node serves any key. Calls may be repeated unless they say otherwise.
 
     - Keys are UTF-8 text of 1 to 3,072 bytes. The text before the first ":" is a key's namespace, whose settings
@@ -358,7 +358,7 @@ def add_CacheServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CacheService(object):
+class CacheService:
     """Reads, writes and invalidates entries. Any node serves any key. Calls may be repeated unless they say otherwise.
 
     - Keys are UTF-8 text of 1 to 3,072 bytes. The text before the first ":" is a key's namespace, whose settings

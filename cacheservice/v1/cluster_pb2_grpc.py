@@ -5,7 +5,7 @@ import warnings
 
 from cacheservice.v1 import cluster_pb2 as cacheservice_dot_v1_dot_cluster__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ClusterServiceStub(object):
+class ClusterServiceStub:
     """The cluster's members and the ring that they form. Responses come from the called node's own view.
     """
 
@@ -47,7 +47,7 @@ class ClusterServiceStub(object):
                 _registered_method=True)
 
 
-class ClusterServiceServicer(object):
+class ClusterServiceServicer:
     """The cluster's members and the ring that they form. Responses come from the called node's own view.
     """
 
@@ -86,7 +86,7 @@ def add_ClusterServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ClusterService(object):
+class ClusterService:
     """The cluster's members and the ring that they form. Responses come from the called node's own view.
     """
 

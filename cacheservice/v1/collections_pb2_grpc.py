@@ -5,7 +5,7 @@ import warnings
 
 from cacheservice.v1 import collections_pb2 as cacheservice_dot_v1_dot_collections__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class CollectionServiceStub(object):
+class CollectionServiceStub:
     """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas.
     """
 
@@ -122,7 +122,7 @@ class CollectionServiceStub(object):
                 _registered_method=True)
 
 
-class CollectionServiceServicer(object):
+class CollectionServiceServicer:
     """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas.
     """
 
@@ -341,7 +341,7 @@ def add_CollectionServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CollectionService(object):
+class CollectionService:
     """Sorted sets, hashes, lists and sets. A write returns after it is applied on the key's primary and replicas.
     """
 

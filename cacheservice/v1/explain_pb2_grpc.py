@@ -5,7 +5,7 @@ import warnings
 
 from cacheservice.v1 import explain_pb2 as cacheservice_dot_v1_dot_explain__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ExplainServiceStub(object):
+class ExplainServiceStub:
     """Tells why a key hits or misses.
     """
 
@@ -42,7 +42,7 @@ class ExplainServiceStub(object):
                 _registered_method=True)
 
 
-class ExplainServiceServicer(object):
+class ExplainServiceServicer:
     """Tells why a key hits or misses.
     """
 
@@ -70,7 +70,7 @@ def add_ExplainServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ExplainService(object):
+class ExplainService:
     """Tells why a key hits or misses.
     """
 

@@ -5,7 +5,7 @@ import warnings
 
 from cacheservice.v1 import topics_pb2 as cacheservice_dot_v1_dot_topics__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class TopicServiceStub(object):
+class TopicServiceStub:
     """Publishes messages, and subscribes to them.
     """
 
@@ -47,7 +47,7 @@ class TopicServiceStub(object):
                 _registered_method=True)
 
 
-class TopicServiceServicer(object):
+class TopicServiceServicer:
     """Publishes messages, and subscribes to them.
     """
 
@@ -93,7 +93,7 @@ def add_TopicServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class TopicService(object):
+class TopicService:
     """Publishes messages, and subscribes to them.
     """
 

@@ -40,7 +40,6 @@ from cacheservice.cli.terminal.output import (
     split_targets,
 )
 from cacheservice.client import Client, Invalidated, Lookup, Outcome, SetResult
-from cacheservice.client.flushing import send_flush
 from cacheservice.driver.v1.driver_pb2 import EntryInfo, WatchRequest, WatchResponse
 from cacheservice.errors import CacheServiceError, InvalidArgument, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_FLUSH_SECONDS
@@ -377,7 +376,9 @@ def flush(
             request = FlushRequest(
                 cluster_id=cluster_id, over_seconds=over or 0, all_namespaces=all_namespaces
             )
-            return await client.nodes.call(partial(send_flush, request, client.nodes.time), idempotent=True)
+            return await client.nodes.call(
+                lambda node, timeout: node.admin.Flush(request, timeout=timeout), idempotent=True
+            )
 
     response = run(work())
     done, spared = Invalidated(response.removed, tuple(response.unreachable)), list(response.spared)

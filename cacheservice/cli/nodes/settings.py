@@ -193,8 +193,6 @@ def _describe(detail: Any, location: Location, sources: Sequence[_Source]) -> st
 
 
 def _describe_unknown(name: str, table: str | int) -> str:
-    if name == "load_brake":
-        return "is not a setting; remove it, and set max_concurrent_loads instead"
     if table in TABLES and name in Settings.model_fields:
         kind = str(table).removesuffix("s")
         return f"is a setting of the node, not of a {kind}; in a file, put it above the first [table]"

@@ -25,8 +25,6 @@ _log = logging.getLogger(__name__)
 MAX_WAIT_SECONDS: Final = 0.05
 RETRY_SECONDS: Final = 1.0
 """Time for which a node is not asked after its stream has failed."""
-UNIMPLEMENTED: Final = 12
-UNIMPLEMENTED_SECONDS: Final = 60.0
 
 Plan = dict[str, list[Wanted]]
 """By address, the reads for which to ask for copies; none, to renew the leases."""
@@ -137,7 +135,6 @@ class Holder:
             await asyncio.wait(tasks)
 
     async def _run(self, stream: HoldStream, node: NodeStubs) -> None:
-        pause = RETRY_SECONDS
         try:
             call = await node.connector.open_pipeline(
                 stream.address, HOLD, stream.receive, lambda: None, CONNECT_SECONDS
@@ -150,6 +147,5 @@ class Holder:
                 await call.close()
         except CallFailed as failure:
             _log.debug("the near cache has lost its stream to %s: %s", stream.address, failure)
-            pause = UNIMPLEMENTED_SECONDS if failure.status.code == UNIMPLEMENTED else pause
-        await asyncio.sleep(pause)
+        await asyncio.sleep(RETRY_SECONDS)
         del self._streams[stream.address]

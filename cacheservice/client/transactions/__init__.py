@@ -20,7 +20,7 @@ from cacheservice.client.transactions.transaction import Transaction
 
 def follow_django() -> ModuleType | None:
     """Puts the hooks in place if the process uses Django's ORM, and returns their module."""
-    if "django.db" not in sys.modules or sys.modules["django"].VERSION < (4, 2):
+    if "django.db" not in sys.modules:
         return None
     from cacheservice.client.transactions import django
 

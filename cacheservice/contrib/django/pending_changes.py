@@ -23,7 +23,6 @@ from cacheservice.contrib.shared.client import NO_LOAD_SECONDS, SharedClient
 from cacheservice.contrib.shared.key_patterns import KeyPattern
 from cacheservice.driver.v1 import driver_pb2 as pb
 from cacheservice.errors import CacheServiceError, PermissionDenied, ResourceExhausted, format_key
-from cacheservice.limits import MIN_LEASE_SECONDS
 from cacheservice.util.name_set import NameSet
 from cacheservice.v1.cache_pb2 import SET_OUTCOME_STORED
 from cacheservice.v1.explain_pb2 import ExplainRequest
@@ -223,7 +222,7 @@ def _size(key: str, write: Write) -> int:
 def watch(shared: SharedClient, keys: Collection[str]) -> dict[str, Watch]:
     async def work(cache: Commands[bytes]) -> list[Any]:
         lease = pb.LeaseOptions(unbraked=True, joins_query=True, watches=True)
-        reads = [pb.GetRequest(key=key, lease=lease, lease_seconds=MIN_LEASE_SECONDS) for key in keys]
+        reads = [pb.GetRequest(key=key, lease=lease) for key in keys]
         results = await _execute(reads, cache)
         if results and all(isinstance(each, CacheServiceError) for each in results):
             raise results[0]

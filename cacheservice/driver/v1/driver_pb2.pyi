@@ -2374,9 +2374,6 @@ class TrackRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PREFIXES_FIELD_NUMBER: _builtins.int
-    THIS_NODE_ONLY_FIELD_NUMBER: _builtins.int
-    this_node_only: _builtins.bool
-    """Ignored."""
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only keys with these prefixes are tracked, as in WatchRequest."""
@@ -2385,11 +2382,10 @@ class TrackRequest(_message.Message):
         self,
         *,
         prefixes: _abc.Iterable[_builtins.str] | None = ...,
-        this_node_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefixes", b"prefixes", "this_node_only", b"this_node_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefixes", b"prefixes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

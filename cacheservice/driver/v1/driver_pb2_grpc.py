@@ -6,7 +6,7 @@ import warnings
 from cacheservice.driver.v1 import driver_pb2 as cacheservice_dot_driver_dot_v1_dot_driver__pb2
 from cacheservice.v1 import cache_pb2 as cacheservice_dot_v1_dot_cache__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class DriverServiceStub(object):
+class DriverServiceStub:
     """What client libraries call beside CacheService.
     """
 
@@ -103,7 +103,7 @@ class DriverServiceStub(object):
                 _registered_method=True)
 
 
-class DriverServiceServicer(object):
+class DriverServiceServicer:
     """What client libraries call beside CacheService.
     """
 
@@ -297,7 +297,7 @@ def add_DriverServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class DriverService(object):
+class DriverService:
     """What client libraries call beside CacheService.
     """
 
@@ -653,7 +653,7 @@ class DriverService(object):
             _registered_method=True)
 
 
-class CollectionDriverServiceStub(object):
+class CollectionDriverServiceStub:
     """What client libraries call beside CollectionService.
     """
 
@@ -700,7 +700,7 @@ class CollectionDriverServiceStub(object):
                 _registered_method=True)
 
 
-class CollectionDriverServiceServicer(object):
+class CollectionDriverServiceServicer:
     """What client libraries call beside CollectionService.
     """
 
@@ -799,7 +799,7 @@ def add_CollectionDriverServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CollectionDriverService(object):
+class CollectionDriverService:
     """What client libraries call beside CollectionService.
     """
 

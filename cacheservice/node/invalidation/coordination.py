@@ -39,7 +39,7 @@ from cacheservice.errors import (
     ResourceExhausted,
     format_key,
 )
-from cacheservice.key_filters import check_protocols, has_filter, parse, prefix_of, tenant_in
+from cacheservice.key_filters import has_filter, parse, prefix_of, tenant_in
 from cacheservice.node.agreement.agreement import Agreement
 from cacheservice.node.cluster.configuration import Configuration, Flush
 from cacheservice.node.cluster.ownership import Ownership
@@ -285,11 +285,8 @@ class Invalidations:
             return emptying(namespaces, only_database_0=only_database_0, settings_differ=differ)
 
     def _check_filter(self, pattern: str) -> None:
-        """Raises unless the filter is valid, has room, and would take effect on all nodes."""
+        """Raises unless the filter is valid, and has room."""
         parse(pattern)
-        view = self._peers.view
-        holders = view.active | view.starting | self._ownership.configuration.records.keys()
-        check_protocols({each: view.protocols.get(each, 0) for each in holders})
         if self._shard.range_tombstones.filtered.count_others(pattern) >= MAX_FILTERS:
             bound = f"at most {MAX_FILTERS} different filters in {RANGE_TOMBSTONE_MS // 60_000} minutes"
             raise ResourceExhausted(

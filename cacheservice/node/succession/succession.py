@@ -393,7 +393,7 @@ class _Succession:
         if next_ is None:
             return None
         delay = None if merge.losers else self._rebalancing_delay(next_, quorums[Guarantee.VOLATILE])
-        next_ = replace(next_, rebalancing_delay=delay, has_unknown_delay=False)
+        next_ = replace(next_, rebalancing_delay=delay)
         next_ = self._with_noeviction(self._with_given_up(next_, merge), merge)
         next_ = replace(next_, lagging=self._lagging(next_))
         if merge.losers or self._needs_handoff(next_):

@@ -375,8 +375,8 @@ class Reservation(_message.Message):
 
     @_builtins.property
     def lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The other nodes that were lost meanwhile. Only 56727c50 sets it. Later versions then ignore this message, and
-        report dropped_hints, which ends the wait on all nodes.
+        """The other nodes that were lost meanwhile. Only a vote that 0.1.0 has stored can have any, and this message is then
+        ignored. The restart of the vote's node is followed by a full handoff.
         """
 
     def __init__(
@@ -815,7 +815,6 @@ class Configuration(_message.Message):
     RIVALS_FIELD_NUMBER: _builtins.int
     SILENT_HOLDERS_FIELD_NUMBER: _builtins.int
     NOEVICTION_FIELD_NUMBER: _builtins.int
-    HAS_UNKNOWN_DELAY_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Grows with each change."""
     first_version: _builtins.int
@@ -834,8 +833,6 @@ class Configuration(_message.Message):
     """The first_version of the term since which the members list the default keys that they write; 0 if they do not."""
     partial_after: _builtins.int
     """If the latest handoff moves only retained entries, the term in which the last full one began; otherwise 0."""
-    has_unknown_delay: _builtins.bool
-    """True in place of a reservation with `lost`."""
     @_builtins.property
     def records(self) -> _containers.MessageMap[_builtins.str, Global___MemberRecord]:
         """The members, and the excluded nodes for which they keep hints."""
@@ -922,11 +919,10 @@ class Configuration(_message.Message):
         rivals: _abc.Iterable[_builtins.str] | None = ...,
         silent_holders: _abc.Iterable[_builtins.str] | None = ...,
         noeviction: Global___Noeviction | None = ...,
-        has_unknown_delay: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["given_up", b"given_up", "noeviction", b"noeviction", "reservation", b"reservation", "successors", b"successors"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "has_unknown_delay", b"has_unknown_delay", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "noeviction", b"noeviction", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "rivals", b"rivals", "scanned", b"scanned", "silent_holders", b"silent_holders", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completion_gaps_ms", b"completion_gaps_ms", "first_version", b"first_version", "flushes", b"flushes", "given_up", b"given_up", "handoff", b"handoff", "hints_since", b"hints_since", "is_moving", b"is_moving", "lagging", b"lagging", "listed_since", b"listed_since", "lost_in", b"lost_in", "lost_version", b"lost_version", "noeviction", b"noeviction", "partial_after", b"partial_after", "placements", b"placements", "records", b"records", "reservation", b"reservation", "rivals", b"rivals", "scanned", b"scanned", "silent_holders", b"silent_holders", "successors", b"successors", "target", b"target", "term", b"term", "unsent_to", b"unsent_to"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1085,7 +1081,6 @@ class NodeStatus(_message.Message):
     SCANNED_FIELD_NUMBER: _builtins.int
     RETENTION_DIGEST_FIELD_NUMBER: _builtins.int
     AWAITED_FIELD_NUMBER: _builtins.int
-    KNOWS_GIVEN_UP_FIELD_NUMBER: _builtins.int
     DISCARDED_LIST_FIELD_NUMBER: _builtins.int
     WRITTEN_FIELD_NUMBER: _builtins.int
     NOEVICTION_DIGEST_FIELD_NUMBER: _builtins.int
@@ -1147,8 +1142,6 @@ class NodeStatus(_message.Message):
     """A checksum of the namespaces whose entries a partial handoff moves.
     Rebalancing is not delayed while the nodes' checksums differ.
     """
-    knows_given_up: _builtins.bool
-    """Always true. Without it, 56727c50 drops Configuration.given_up and Configuration.successors."""
     discarded_list: _builtins.int
     """The GivenUp.version whose list it has discarded, or 0."""
     written: _builtins.bytes
@@ -1281,7 +1274,6 @@ class NodeStatus(_message.Message):
         scanned: _abc.Iterable[_builtins.str] | None = ...,
         retention_digest: _builtins.int = ...,
         awaited: _abc.Iterable[_builtins.str] | None = ...,
-        knows_given_up: _builtins.bool = ...,
         discarded_list: _builtins.int = ...,
         written: _builtins.bytes = ...,
         noeviction_digest: _builtins.int = ...,
@@ -1294,7 +1286,7 @@ class NodeStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_missed", b"_missed", "estimate", b"estimate", "missed", b"missed", "ring_member", b"ring_member", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_missed", b"_missed", "accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "copied", b"copied", "delayed_ms", b"delayed_ms", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "dropped_noeviction_writes", b"dropped_noeviction_writes", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_noeviction_entries", b"has_noeviction_entries", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "knows_given_up", b"knows_given_up", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "missed", b"missed", "moves_with", b"moves_with", "near_cache_names", b"near_cache_names", "noeviction_digest", b"noeviction_digest", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_missed", b"_missed", "accused", b"accused", "awaited", b"awaited", "away_ms", b"away_ms", "completion_gaps_ms", b"completion_gaps_ms", "copied", b"copied", "delayed_ms", b"delayed_ms", "discarded_list", b"discarded_list", "disk", b"disk", "dropped_for_room", b"dropped_for_room", "dropped_forked_keys", b"dropped_forked_keys", "dropped_hints", b"dropped_hints", "dropped_noeviction_writes", b"dropped_noeviction_writes", "entries", b"entries", "estimate", b"estimate", "flushes", b"flushes", "full_namespaces", b"full_namespaces", "guarantees", b"guarantees", "guarantees_digest", b"guarantees_digest", "handed_off", b"handed_off", "has_backlog", b"has_backlog", "has_failing_disk", b"has_failing_disk", "has_journal_gap", b"has_journal_gap", "has_noeviction_entries", b"has_noeviction_entries", "is_caught_up", b"is_caught_up", "is_leaving", b"is_leaving", "is_new", b"is_new", "is_vote_saved", b"is_vote_saved", "lacks_room", b"lacks_room", "lifelines", b"lifelines", "missed", b"missed", "moves_with", b"moves_with", "near_cache_names", b"near_cache_names", "noeviction_digest", b"noeviction_digest", "owed", b"owed", "packed_accepted", b"packed_accepted", "process", b"process", "replacement_ms", b"replacement_ms", "restart_ms", b"restart_ms", "restored", b"restored", "resumed_process", b"resumed_process", "retention_digest", b"retention_digest", "ring_member", b"ring_member", "scanned", b"scanned", "uncertain_ms", b"uncertain_ms", "unreachable", b"unreachable", "unsent_to", b"unsent_to", "version", b"version", "view_digest", b"view_digest", "vote", b"vote", "written", b"written"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__missed: _TypeAlias = _typing.Literal["missed"]  # noqa: Y015
     _WhichOneofArgType__missed: _TypeAlias = _typing.Literal["_missed", b"_missed"]  # noqa: Y015

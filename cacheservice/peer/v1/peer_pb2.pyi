@@ -1929,9 +1929,7 @@ class MissedResponse(_message.Message):
     forgotten: _builtins.int
     """The highest version of the dropped ones; 0 if it is known that none belongs here."""
     forgotten_noeviction: _builtins.int
-    """The highest version of all dropped ones that may cover a volatile noeviction entry without tags. If it is absent,
-    any of them may.
-    """
+    """The highest version of all dropped ones that may cover a volatile noeviction entry without tags."""
     @_builtins.property
     def range_tombstones(self) -> _containers.RepeatedCompositeFieldContainer[Global___RangeTombstone]:
         """At most 1,000, the oldest first."""

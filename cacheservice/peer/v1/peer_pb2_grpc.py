@@ -5,7 +5,7 @@ import warnings
 
 from cacheservice.peer.v1 import peer_pb2 as cacheservice_dot_peer_dot_v1_dot_peer__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class PeerServiceStub(object):
+class PeerServiceStub:
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
     rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH. A node whose protocol does
     not fit the sender's rejects it with reason PROTOCOL_MISMATCH.
@@ -54,7 +54,7 @@ class PeerServiceStub(object):
                 _registered_method=True)
 
 
-class PeerServiceServicer(object):
+class PeerServiceServicer:
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
     rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH. A node whose protocol does
     not fit the sender's rejects it with reason PROTOCOL_MISMATCH.
@@ -113,7 +113,7 @@ def add_PeerServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PeerService(object):
+class PeerService:
     """Requests between nodes. Each names its target cluster and node, because addresses can be reused. Any other node
     rejects it with FAILED_PRECONDITION, reason CLUSTER_ID_MISMATCH or NODE_ID_MISMATCH. A node whose protocol does
     not fit the sender's rejects it with reason PROTOCOL_MISMATCH.

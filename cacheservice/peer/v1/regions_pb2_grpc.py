@@ -5,7 +5,7 @@ import warnings
 
 from cacheservice.peer.v1 import regions_pb2 as cacheservice_dot_peer_dot_v1_dot_regions__pb2
 
-GRPC_GENERATED_VERSION = '1.80.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RegionServiceStub(object):
+class RegionServiceStub:
     """Requests from the nodes of another region. With an access file, the caller must be listed under [regions].
     """
 
@@ -42,7 +42,7 @@ class RegionServiceStub(object):
                 _registered_method=True)
 
 
-class RegionServiceServicer(object):
+class RegionServiceServicer:
     """Requests from the nodes of another region. With an access file, the caller must be listed under [regions].
     """
 
@@ -72,7 +72,7 @@ def add_RegionServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RegionService(object):
+class RegionService:
     """Requests from the nodes of another region. With an access file, the caller must be listed under [regions].
     """
 

@@ -25,7 +25,7 @@ class Ask(_message.Message):
     locale: str
     filters: _containers.ScalarMap[str, str]
     heeds: bool
-    def __init__(self, id: _Optional[str] = ..., locale: _Optional[str] = ..., filters: _Optional[_Mapping[str, str]] = ..., heeds: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., locale: _Optional[str] = ..., filters: _Optional[_Mapping[str, str]] = ..., heeds: _Optional[bool] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("text",)

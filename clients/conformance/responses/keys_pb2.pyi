@@ -44,7 +44,7 @@ class Scalars(_message.Message):
     real: float
     single: float
     page: int
-    def __init__(self, number: _Optional[int] = ..., unsigned: _Optional[int] = ..., small: _Optional[int] = ..., flag: bool = ..., data: _Optional[bytes] = ..., plan: _Optional[_Union[Scalars.Plan, str]] = ..., real: _Optional[float] = ..., single: _Optional[float] = ..., page: _Optional[int] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., unsigned: _Optional[int] = ..., small: _Optional[int] = ..., flag: _Optional[bool] = ..., data: _Optional[bytes] = ..., plan: _Optional[_Union[Scalars.Plan, str]] = ..., real: _Optional[float] = ..., single: _Optional[float] = ..., page: _Optional[int] = ...) -> None: ...
 
 class Nested(_message.Message):
     __slots__ = ("header", "product")
@@ -83,14 +83,14 @@ class Mixed(_message.Message):
         VALUE_FIELD_NUMBER: _ClassVar[int]
         key: int
         value: bool
-        def __init__(self, key: _Optional[int] = ..., value: bool = ...) -> None: ...
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[bool] = ...) -> None: ...
     class FlagsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
         key: bool
         value: float
-        def __init__(self, key: bool = ..., value: _Optional[float] = ...) -> None: ...
+        def __init__(self, key: _Optional[bool] = ..., value: _Optional[float] = ...) -> None: ...
     WORD_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]

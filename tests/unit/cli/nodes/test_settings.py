@@ -111,8 +111,3 @@ def test_a_node_with_scripts_does_not_start_without_lua(monkeypatch: pytest.Monk
     result = CliRunner().invoke(app, ["serve", "--redis-scripts", "true"])
     assert result.exit_code == 2
     assert "cacheservice[lua]" in result.output
-
-
-@pytest.mark.parametrize("table", [b"", b"[namespaces.a]\n"])
-def test_the_error_for_load_brake_says_to_remove_it(table):
-    assert "load_brake is not a setting; remove it" in mistakes(table + b"load_brake = false")

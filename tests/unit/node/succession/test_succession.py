@@ -20,6 +20,7 @@ from cacheservice.peer.v1 import configuration_pb2 as pb
 from cacheservice.peer.v1.peer_pb2 import AgreeRequest
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.codecs import configuration as codec
+from cacheservice.wire.format import tag, varint
 
 VOLATILE, DURABLE, STRICT = Guarantee.VOLATILE, Guarantee.DURABLE, Guarantee.STRICT
 
@@ -310,21 +311,37 @@ def test_the_nodes_that_were_given_up_survive_the_wire() -> None:
     assert codec.vote_from_bytes(codec.vote_to_bytes(vote)) == vote
 
 
-@pytest.mark.parametrize(("field", "is_unknown"), [(16, True), (21, False)])
-def test_a_stored_vote_of_the_baseline_with_a_wait_that_is_gone_has_no_delay(
-    field: int, is_unknown: bool
+def _stored_with(vote: Vote, field: int, content: bytes | None) -> Vote:
+    """Reads a stored vote whose configuration also has a message or a true flag in this field."""
+    stored = pb.Vote.FromString(codec.vote_to_bytes(vote))
+    if content is None:
+        stored.accepted.MergeFromString(varint(field << 3) + b"\x01")
+    else:
+        stored.accepted.MergeFromString(tag(field) + varint(len(content)) + content)
+    return codec.vote_from_bytes(stored.SerializeToString())
+
+
+WAIT_AFTER_A_LOSS = pb.Reservation(
+    since=1, absentees={"c": pb.Absentee()}, wait_ms=60_000, lost=["d"]
+).SerializeToString()
+
+
+@pytest.mark.parametrize(("field", "content"), [(16, WAIT_AFTER_A_LOSS), (21, WAIT_AFTER_A_LOSS), (25, None)])
+@pytest.mark.parametrize("restarted", ["ab", "abc"])
+def test_a_stored_vote_with_a_wait_that_nobody_lists_writes_for_is_followed_by_a_full_handoff(
+    field: int, content: bytes | None, restarted: str
 ) -> None:
-    """56727c50 goes on with a delay after a loss, and has one of its own after a drain."""
-    first = Nodes("abc").first
-    stored = pb.Vote.FromString(codec.vote_to_bytes(Vote(first.term, first)))
-    wait = pb.Reservation(since=1, absentees={"a": pb.Absentee()}, lost=["b"]).SerializeToString()
-    stored.accepted.MergeFromString(bytes([field << 3 & 0x7F | 0x82, 1, len(wait)]) + wait)
-    accepted = codec.vote_from_bytes(stored.SerializeToString()).accepted
-    assert accepted == replace(first, has_unknown_delay=is_unknown)
-
-
-def test_a_status_tells_the_baseline_to_list_writes_for_given_up_nodes() -> None:
-    assert codec.status_to_proto(Nodes("abc").statuses["a"]).knows_given_up
+    """0.1.0 goes on waiting after a loss, and waits after a drain. 0.2.0 stores the first as a flag."""
+    nodes = Nodes("abc")
+    vote = _stored_with(Vote(nodes.first.term, nodes.first, True), field, content)
+    assert vote.accepted == nodes.first
+    for name in restarted:
+        process = nodes.statuses[name].process
+        nodes.update(name, vote=vote, process=process + 100, resumed_process=process)
+    following = nodes.elect(restarted)
+    assert following.rebalancing_delay is None
+    assert (following.handoff, following.hints_since) == (following.term, following.term)
+    assert not following.partial_after
 
 
 @pytest.mark.parametrize("packed", [b"no frame", zstandard.compress(b"\xff"), zstandard.compress(bytes(101))])

@@ -502,7 +502,6 @@ export interface Copy {
 
 export interface TrackRequest {
   prefixes: string[];
-  thisNodeOnly: boolean;
 }
 
 export interface TrackResponse {
@@ -6108,16 +6107,13 @@ export const Copy: MessageFns<Copy> = {
 };
 
 function createBaseTrackRequest(): TrackRequest {
-  return { prefixes: [], thisNodeOnly: false };
+  return { prefixes: [] };
 }
 
 export const TrackRequest: MessageFns<TrackRequest> = {
   encode(message: TrackRequest, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
     for (const v of message.prefixes) {
       writer.uint32(10).string(v!);
-    }
-    if (message.thisNodeOnly !== false) {
-      writer.uint32(16).bool(message.thisNodeOnly);
     }
     return writer;
   },
@@ -6143,14 +6139,6 @@ export const TrackRequest: MessageFns<TrackRequest> = {
             message.prefixes.push(reader.string());
             continue;
           }
-          case 2: {
-            if (tag !== 16) {
-              break;
-            }
-
-            message.thisNodeOnly = reader.bool();
-            continue;
-          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -6169,7 +6157,6 @@ export const TrackRequest: MessageFns<TrackRequest> = {
   fromPartial(object: DeepPartial<TrackRequest>): TrackRequest {
     const message = createBaseTrackRequest();
     message.prefixes = object.prefixes?.map((e) => e) || [];
-    message.thisNodeOnly = object.thisNodeOnly ?? false;
     return message;
   },
 };
