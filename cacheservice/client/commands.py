@@ -8,9 +8,10 @@ A command that uses the codec awaits only `_perform` or `_command`, so that the 
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial, reduce
+from itertools import batched
 from math import inf
 from operator import ior
 from typing import Any, Generic, Literal, Self, TypeVar, overload
@@ -79,7 +80,6 @@ from cacheservice.util.interruptions import raise_if_interrupted
 from cacheservice.v1 import admin_pb2, cluster_pb2, topics_pb2
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1.cache_pb2 import READ_PREFERENCE_NEAREST
-from cacheservice.v1.cluster_pb2 import DescribeRequest
 
 Response = TypeVar("Response")
 ReadPreference = Literal["owner", "nearest"]
@@ -435,8 +435,7 @@ class Commands(ABC, Generic[Value]):
             router = self._router()
             deadlines = router.deadlines()
             chunks: list[Chunk] = [
-                (part, partial(router.remove_many, part, deadlines))
-                for part in parts(unique_keys, MAX_KEYS_IN_FLIGHT)
+                (part, partial(router.remove_many, part, deadlines)) for part in parts(unique_keys)
             ]
             with self._writing(unique_keys):
                 removed = await self._run_in_chunks(chunks, deadlines, errors)
@@ -523,7 +522,7 @@ class Commands(ABC, Generic[Value]):
         async def flush(node: NodeStubs, timeout: float, metadata: Metadata) -> Any:
             deadline = self.nodes.time() + timeout
             if not request.cluster_id:
-                described = await node.cluster.Describe(DescribeRequest(), timeout=timeout)
+                described = await node.cluster.Describe(cluster_pb2.DescribeRequest(), timeout=timeout)
                 request.cluster_id = described.topology.cluster_id
             return await node.admin.Flush(request, timeout=deadline - self.nodes.time(), metadata=metadata)
 
@@ -628,7 +627,7 @@ class Commands(ABC, Generic[Value]):
         found: dict[str, bytes] = {}
         router = self._router()
         deadlines = router.deadlines()
-        for part in parts(keys, MAX_KEYS_IN_FLIGHT):
+        for part in parts(keys):
             try:
                 if in_loader():
                     read = await router.read_many(part, deadlines, kind=LoaderReadBatch)
@@ -669,13 +668,13 @@ class Commands(ABC, Generic[Value]):
             extra_seconds = deadlines[0] - self.nodes.time() - self._timeout
             return {key: await self._execute(SetRpc(request, len(value)), extra_seconds)}
 
-        batched, oversized = keys, []
+        small, oversized = keys, []
         if max(map(len, data), default=0) > MAX_ON_STREAM:
             rows = list(zip(keys, data, strict=True))
             oversized = [(key, value) for key, value in rows if len(value) > MAX_ON_STREAM]
-            batched = [key for key, value in rows if len(value) <= MAX_ON_STREAM]
+            small = [key for key, value in rows if len(value) <= MAX_ON_STREAM]
             data = [value for value in data if len(value) <= MAX_ON_STREAM]
-        batches = zip(parts(batched, MAX_KEYS_IN_FLIGHT), parts(data, MAX_KEYS_IN_FLIGHT), strict=True)
+        batches = zip(parts(small), parts(data), strict=True)
         chunks: list[Chunk] = [(part, partial(write, part, values)) for part, values in batches]
         chunks += [([key], partial(write_alone, key, value)) for key, value in oversized]
         with self._writing(keys):
@@ -884,7 +883,7 @@ async def outwait_overload(nodes: Nodes, step: Callable[[float], Awaitable[T]]) 
 async def set_loaded(cache: Commands[bytes], values: Mapping[str, bytes]) -> ErrorsByKey:
     """Writes values that were loaded without a lease, with their default time to live. Returns the errors."""
     errors: ErrorsByKey = {}
-    for keys in parts(valid_keys(values, errors), MAX_KEYS_IN_FLIGHT):
+    for keys in parts(valid_keys(values, errors)):
         writes = []
         for key in keys:
             data = cache._values.encode(key, values[key])
@@ -919,7 +918,7 @@ async def delete_unstored(
 async def changed_since(cache: Commands[Any], versions: dict[str, int]) -> list[str]:
     """Returns the keys that have no fresh entry of the given version. Unchanged values are not sent."""
     changed = []
-    for keys in parts(list(versions), MAX_KEYS_IN_FLIGHT):
+    for keys in parts(versions):
         reads = [RpcOperation(key, GetRequest(key=key, known_version=versions[key])) for key in keys]
         for key, found in zip(keys, await cache._execute_many(reads), strict=True):
             if isinstance(found, Unavailable | DeadlineExceeded):
@@ -939,9 +938,9 @@ async def delete_outdated(cache: Commands[Any], keys: list[str]) -> None:
 # ruff: enable[SLF001]
 
 
-def parts(items: list[Item], size: int) -> list[list[Item]]:
-    """Cuts the list into parts of at most `size` elements."""
-    return [items[start : start + size] for start in range(0, len(items), size)]
+def parts(items: Iterable[Item]) -> Iterator[list[Item]]:
+    """Yields as many keys, or their values, as one call may have in flight."""
+    return map(list, batched(items, MAX_KEYS_IN_FLIGHT, strict=False))
 
 
 def _joined(results: list[dict[str, Any]]) -> dict[str, Any]:

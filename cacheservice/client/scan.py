@@ -14,12 +14,6 @@ from cacheservice.v1 import cache_pb2 as pb
 PAGE_SIZE = 1_000
 
 
-def first_request(prefix: str, include_values: bool) -> pb.ScanRequest:
-    return pb.ScanRequest(
-        prefix=checked_text("prefix", prefix), page_size=PAGE_SIZE, include_values=include_values
-    )
-
-
 def _all_entries(page: driver_pb2.ScanResponse) -> Iterable[driver_pb2.EntryInfo]:
     return page.entries[:]
 
@@ -32,7 +26,9 @@ class _Pages(Generic[Value]):
 
     def __init__(self, prefix: str, include_values: bool, values: Values[Value]) -> None:
         self._values, self._include_values = values, include_values
-        self._request = first_request(prefix, include_values)
+        self._request = pb.ScanRequest(
+            prefix=checked_text("prefix", prefix), page_size=PAGE_SIZE, include_values=include_values
+        )
         self._token: str | None = ""
         self._entries: deque[driver_pb2.EntryInfo] = deque()
         self.unreachable: tuple[str, ...] = ()
@@ -99,6 +95,15 @@ class Scan(_Pages[Value]):
                 raise StopAsyncIteration
             self.add_page(await self._fetch_page(request))
         return self._entry_info(self._entries.popleft())
+
+    async def raw_page(self) -> list[driver_pb2.EntryInfo] | None:
+        """Returns the rest of a page as the nodes have sent it, which is faster; None after the last."""
+        if not self._entries:
+            if (request := self.next) is None:
+                return None
+            self.add_page(await self._fetch_page(request))
+        entries, self._entries = list(self._entries), deque()
+        return entries
 
 
 class SyncScan(_Pages[Value]):

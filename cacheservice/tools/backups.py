@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Itera
 from contextlib import contextmanager, suppress
 from functools import partial
 from io import BufferedWriter
+from itertools import batched
 from operator import attrgetter
 from pathlib import Path
 from struct import Struct
@@ -21,7 +22,6 @@ from xxhash import xxh3_64_intdigest
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
 from cacheservice.client import Client
-from cacheservice.client.commands import parts
 from cacheservice.client.pacer import Pacer, batch_size
 from cacheservice.client.scan import PAGE_SIZE
 from cacheservice.clock import Clock
@@ -239,7 +239,7 @@ class Restore:
             if self._prefix:
                 selected = [entry for entry in selected if entry.key.startswith(self._prefix)]
             self.tally.not_selected += len(page.entries) - len(selected)
-            for entries in parts(selected, self._batch_size):
+            for entries in batched(selected, self._batch_size, strict=False):
                 await self._pacer.wait(len(entries))
                 if self._is_stopped:
                     return False

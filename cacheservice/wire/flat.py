@@ -40,6 +40,7 @@ from cacheservice.driver.v1 import driver_pb2
 from cacheservice.limits import MAX_TAGS
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import collections_pb2
+from cacheservice.wire.format import append_varint, write_delimited, write_seconds, write_varint
 
 MAX_FLAT_BYTES: Final = 32 * 1024
 """Size of a value or result from which it travels as a batch, with the memory accounting of one."""
@@ -503,19 +504,6 @@ def write_delete_response(outcome: int, version: int) -> bytes:
     return out.getvalue()
 
 
-def write_varint(out: BytesWriter, tag: int, number: int) -> None:
-    """Writes a field unless it is 0. Unlike that of the other writers, its tag may take two bytes."""
-    if number:
-        append_varint(out, tag)
-        append_varint(out, number)
-
-
-def write_seconds(out: BytesWriter, tag: int, milliseconds: int) -> None:
-    if milliseconds:
-        out.append(tag)
-        write_f64_le(out, float(milliseconds) / 1_000)
-
-
 def _end(out: BytesWriter, tag: int, value: bytes) -> bytes:
     """Returns the message with its last field, which is copied only once."""
     out.append(tag)
@@ -536,19 +524,6 @@ def _write_unsigned32(out: BytesWriter, tag: int, number: int) -> None:
 def _write_signed(out: BytesWriter, tag: int, number: int) -> None:
     out.append(tag)
     write_i64_le(out, number)
-
-
-def write_delimited(out: BytesWriter, tag: int, content: bytes) -> None:
-    out.append(tag)
-    append_varint(out, len(content))
-    out.write(content)
-
-
-def append_varint(out: BytesWriter, number: int) -> None:
-    while number > 0x7F:
-        out.append(number & 0x7F | 0x80)
-        number >>= 7
-    out.append(number)
 
 
 def _delimited_bytes(content: bytes) -> int:

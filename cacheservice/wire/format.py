@@ -4,6 +4,7 @@
 - Parses a request with one large value without copying it. Each copy of 8 MB blocks the event loop for 2 ms.
 - Appends a column of values to a serialised message, and copies each value only once.
 - Serialises a large message field by field, where protobuf would hold three more copies of it.
+- Writes single fields for the codecs that use no protobuf objects: flat.py, and that of scans.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
+from librt.strings import BytesWriter, write_f64_le
 
 from cacheservice.errors import InvalidArgument
 
@@ -286,6 +288,32 @@ def varint(number: int) -> bytes:
 def tag(field: int) -> bytes:
     """Returns the encoded tag of a length-delimited field with the number `field`."""
     return varint(field << 3 | _LENGTH_DELIMITED)
+
+
+def write_varint(out: BytesWriter, field_tag: int, number: int) -> None:
+    """Writes a field unless it is 0. Unlike that of the other writers, its tag may take two bytes."""
+    if number:
+        append_varint(out, field_tag)
+        append_varint(out, number)
+
+
+def write_seconds(out: BytesWriter, field_tag: int, milliseconds: int) -> None:
+    if milliseconds:
+        out.append(field_tag)
+        write_f64_le(out, float(milliseconds) / 1_000)
+
+
+def write_delimited(out: BytesWriter, field_tag: int, content: bytes) -> None:
+    out.append(field_tag)
+    append_varint(out, len(content))
+    out.write(content)
+
+
+def append_varint(out: BytesWriter, number: int) -> None:
+    while number > 0x7F:
+        out.append(number & 0x7F | 0x80)
+        number >>= 7
+    out.append(number)
 
 
 def with_column(message: bytes, outer: bytes, before: bytes, inner: bytes, cells: list[bytes]) -> bytes:

@@ -3,7 +3,7 @@
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -12,7 +12,6 @@ from typing import Annotated, Any
 
 import typer
 
-from cacheservice.cli.commands.scanning import Pages
 from cacheservice.cli.commands.values import (
     Collection,
     cell_text,
@@ -40,6 +39,8 @@ from cacheservice.cli.terminal.output import (
     split_targets,
 )
 from cacheservice.client import Client, Invalidated, Lookup, Outcome, SetResult
+from cacheservice.client.loading.load import consume_exception
+from cacheservice.client.scan import Scan
 from cacheservice.driver.v1.driver_pb2 import EntryInfo, WatchRequest, WatchResponse
 from cacheservice.errors import CacheServiceError, InvalidArgument, ResourceExhausted, WrongKind
 from cacheservice.limits import MAX_FLUSH_SECONDS
@@ -51,6 +52,8 @@ from cacheservice.wire.status import from_call
 
 Key = Annotated[str, typer.Argument(help="The key.")]
 Raw = Annotated[bool, typer.Option("--raw", help="Do not decompress values that a client has compressed.")]
+
+type _NextPage = asyncio.Task[list[EntryInfo] | None]
 
 _COUNTED_ROWS = 20
 """On a terminal, `get` tells the number of elements if there are more than this."""
@@ -150,9 +153,9 @@ def inspect(key: Key, target: Target = DEFAULT_TARGET, json: Json = False) -> No
 
     async def work() -> EntryInfo | None:
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
-            pages = Pages(client, key)
-            while pages.has_more:
-                for entry in await pages.next():
+            pages = client.scan(key)
+            while (entries := await pages.raw_page()) is not None:
+                for entry in entries:
                     if entry.key == key:
                         return entry
             _exit_if_unreachable(pages.unreachable)
@@ -449,9 +452,9 @@ def scan(
 
     async def work() -> Sequence[str]:
         async with open_client(split_targets(target), timeout=_SCAN_TIMEOUT_SECONDS) as client:
-            pages, shown = Pages(client, start, values=values), 0
-            while pages.has_more and shown != limit:
-                entries = await pages.next()
+            pages, shown = client.scan(start, values=values), 0
+            ahead: _NextPage | None = None
+            while shown != limit and (entries := await (ahead or pages.raw_page())) is not None:
                 if tag is not None:
                     entries = [entry for entry in entries if tag in entry.tags]
                 if limit is not None:
@@ -463,14 +466,32 @@ def scan(
                     for entry in entries:
                         sys.stdout.write(line_of(entry, await _content(client, entry, raw)))
                 else:
-                    texts = map("".join, batched(map(line_of, entries), _LINES_PER_WRITE, strict=False))
-                    sys.stdout.writelines(texts if shown == limit else await pages.read_ahead_during(texts))
+                    texts: Iterable[str] = map(
+                        "".join, batched(map(line_of, entries), _LINES_PER_WRITE, strict=False)
+                    )
+                    if shown != limit:
+                        texts, ahead = await read_ahead_during(texts, pages)
+                    sys.stdout.writelines(texts)
             if not shown:
                 hint(pattern_hint(start, "scan") or _tag_hint(tag))
                 hint("scan takes a key prefix, not a cursor; try `cacheservice scan`" if start == "0" else "")
             return pages.unreachable
 
     _exit_if_unreachable(run(work()))
+
+
+async def read_ahead_during(texts: Iterable[str], pages: Scan[bytes]) -> tuple[list[str], _NextPage]:
+    """Makes the texts of a lazy iterable while the node makes the next page.
+
+    It returns only after that page has come. Output can block for longer than a call's timeout, as under a
+    pager, so no call may be in flight then.
+    """
+    ahead = asyncio.create_task(pages.raw_page())
+    ahead.add_done_callback(consume_exception)  # Awaiting it raises that, unless the command ends before.
+    await asyncio.sleep(0)  # Sends the request.
+    made = list(texts)
+    await asyncio.wait([ahead])
+    return made, ahead
 
 
 async def _content(client: Client, entry: EntryInfo, raw: bool) -> bytes | Collection | None:

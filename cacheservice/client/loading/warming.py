@@ -1,7 +1,7 @@
 """Cache warming: preloads keys at a limited rate."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import islice
+from itertools import batched
 from typing import Any
 
 from cacheservice.client.loading.waiting import WAIT_SECONDS
@@ -41,8 +41,7 @@ class Warming:
     def parts(keys: Iterable[str]) -> Iterator[list[str]]:
         """Yields distinct keys, some at a time. Takes them from `keys` only when they are needed."""
         check_iterable("keys", keys)
-        waiting = iter(keys)
-        while part := list(islice(waiting, LOOKUP_BATCH_KEYS)):
+        for part in batched(keys, LOOKUP_BATCH_KEYS, strict=False):
             yield list(dict.fromkeys(part))
 
     def missing(self, keys: list[str], found: Mapping[str, Any]) -> list[str]:

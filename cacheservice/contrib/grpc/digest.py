@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias
 
 from google.protobuf.message import Message
 
-from cacheservice.wire.format import varint
+from cacheservice.wire.format import read_varint, varint
 
 Ignored: TypeAlias = Mapping[int, "Ignored | None"]
 """By field number, None for a field that is ignored whole, or else what is ignored within it."""
@@ -40,7 +40,7 @@ def _canonical(data: bytes, at: int, message: Any, ignored: Ignored) -> tuple[by
     known = {} if message is None else message.fields_by_number
     records = []
     while at < len(data):
-        tag, begin = _read_varint(data, at)
+        tag, begin = read_varint(data, at)
         number, wire_type = tag >> 3, tag & 7
         if wire_type == _END_OF_GROUP:
             at = begin
@@ -48,7 +48,7 @@ def _canonical(data: bytes, at: int, message: Any, ignored: Ignored) -> tuple[by
         inner = _message_type(known[number], wire_type) if number in known else None
         within, map_key = ignored.get(number, _NOTHING), b""
         if wire_type == _DELIMITED:
-            size, begin = _read_varint(data, begin)
+            size, begin = read_varint(data, begin)
             body, at = data[begin : begin + size], begin + size
             if inner is not None and within is not None:
                 body = _canonical(body, 0, inner, within)[0]
@@ -76,20 +76,13 @@ def _map_key(entry: bytes) -> bytes:
     if not entry or entry[0] >> 3 != 1:
         return b""
     if entry[0] & 7 == _DELIMITED:
-        size, begin = _read_varint(entry, 1)
+        size, begin = read_varint(entry, 1)
         return entry[: begin + size]
     return entry[: _end_of_number(entry, 1, entry[0] & 7)]
 
 
 def _end_of_number(data: bytes, at: int, wire_type: int) -> int:
-    return _read_varint(data, at)[1] if wire_type == _VARINT else at + (8 if wire_type == _FIXED64 else 4)
-
-
-def _read_varint(data: bytes, at: int) -> tuple[int, int]:
-    number = shift = 0
-    while (byte := data[at]) > 0x7F:
-        number, shift, at = number | (byte & 0x7F) << shift, shift + 7, at + 1
-    return number | byte << shift, at + 1
+    return read_varint(data, at)[1] if wire_type == _VARINT else at + (8 if wire_type == _FIXED64 else 4)
 
 
 def _delimited(data: bytes) -> bytes:

@@ -12,13 +12,14 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import batched
 from typing import Final, Literal, assert_never, get_args
 
 from cacheservice import SyncClient
 from cacheservice.client.cluster.placement import is_among
-from cacheservice.client.commands import delete_unstored, parts
+from cacheservice.client.commands import delete_unstored
 from cacheservice.client.loading.circuit_breaker import CircuitBreaker
 from cacheservice.client.sync.client import SyncClientHost
 from cacheservice.contrib.shared.key_patterns import MAX_PATTERNS, key_pattern
@@ -192,11 +193,12 @@ class FailedWrites:
 
     def _remove_all(self) -> None:
         for kind, pending in self._pending.items():
-            for names in parts(list(pending), 1 if kind in ("prefix", "pattern") else MAX_INVALIDATED_TAGS):
+            size = 1 if kind in ("prefix", "pattern") else MAX_INVALIDATED_TAGS
+            for names in batched(list(pending), size, strict=False):
                 if not self._remove(kind, names) and self._closing.wait(RETRY_SECONDS):
                     return
 
-    def _remove(self, kind: Kind, names: list[str]) -> bool:
+    def _remove(self, kind: Kind, names: Sequence[str]) -> bool:
         """Makes one attempt for those of the names that are pending. Returns whether none is left."""
         pending, failures = self._pending[kind], self._failed_attempts
         with self._removing:

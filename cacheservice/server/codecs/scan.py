@@ -23,8 +23,7 @@ from cacheservice.store.entry import (
     value_start,
     version_of,
 )
-from cacheservice.wire.flat import write_delimited, write_seconds, write_varint
-from cacheservice.wire.format import tag
+from cacheservice.wire.format import tag, write_delimited, write_seconds, write_varint
 
 _STEP_BYTES: Final = 128 * 1024
 _ENTRY_BYTES: Final = 768

@@ -12,13 +12,12 @@ import os
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import batched, islice
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import IO, Final, NamedTuple
 
 from cacheservice.client.cluster.nodes import Nodes
-from cacheservice.client.commands import parts
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import WrongKind
 from cacheservice.keys import NamespaceCounts
@@ -119,7 +118,7 @@ class Evictions:
                 self._unexplained += len(missing)
                 continue
             self._asked += len(missing)
-            for some in parts(missing, _EXPLAINED_AT_A_TIME):
+            for some in batched(missing, _EXPLAINED_AT_A_TIME, strict=False):
                 for key, explained in zip(some, await asyncio.gather(*map(self._explain, some)), strict=True):
                     if explained.miss.cause == "evicted":
                         self.example = self.example or key

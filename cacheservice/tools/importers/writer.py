@@ -8,10 +8,10 @@ instead of querying their database.
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import batched
 
 from cacheservice.client import Client
 from cacheservice.client.cluster.nodes import Nodes
-from cacheservice.client.commands import parts
 from cacheservice.clock import Clock
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.errors import (
@@ -260,5 +260,5 @@ async def release_leases(nodes: Nodes, tokens: Mapping[str, bytes]) -> None:
 
     held = [(key, token) for key, token in tokens.items() if token]
     with suppress(CacheServiceError):
-        for some in parts(held, _RELEASED_AT_A_TIME):
+        for some in batched(held, _RELEASED_AT_A_TIME, strict=False):
             await asyncio.gather(*(release(key, token) for key, token in some))

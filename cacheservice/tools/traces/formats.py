@@ -7,12 +7,11 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO, Final
-
-import zstandard
 
 from cacheservice.tools.traces.keys import KEYS, is_log
 from cacheservice.tools.traces.lists import LIST, PRINTED
@@ -39,7 +38,7 @@ _MAX_KINDS: Final = 100
 
 _log = logging.getLogger(__name__)
 
-READ_ERRORS = (EOFError, OSError, zlib.error, zstandard.ZstdError)
+READ_ERRORS = (EOFError, OSError, zlib.error, zstd.ZstdError)
 """Exceptions from reading a truncated or corrupt log file."""
 
 _HEAD_BYTES = 1 << 16
@@ -201,7 +200,7 @@ def open_log(path: Path) -> Iterator[tuple[bytes, BinaryIO]]:
         content: BinaryIO
         match path.suffix:
             case ".zst":
-                content = io.BufferedReader(_ZstdFile(raw))
+                content = io.BufferedReader(zstd.ZstdFile(raw))
             case ".gz":
                 content = io.BufferedReader(gzip.GzipFile(fileobj=raw))
             case _:
@@ -226,35 +225,4 @@ class _PrefixedReader(io.RawIOBase):
         count = min(len(buffer), len(self._head))
         buffer[:count] = self._head[:count]
         self._head = self._head[count:]
-        return count
-
-
-class _ZstdFile(io.RawIOBase):
-    """The decompressed content of a .zst file with one or more frames. Raises EOFError if it is truncated."""
-
-    def __init__(self, raw: BinaryIO) -> None:
-        self._raw = raw
-        self._frame: zstandard.ZstdDecompressionObj | None = None
-        self._packed = b""
-        self._content = memoryview(b"")
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not self._content:
-            self._packed = self._packed or self._raw.read(_CHUNK_BYTES)
-            if not self._packed:
-                if self._frame is not None:
-                    raise EOFError("the file is cut off")
-                return 0
-            if self._frame is None:
-                self._frame = zstandard.ZstdDecompressor().decompressobj()
-            self._content = memoryview(self._frame.decompress(self._packed))
-            self._packed = self._frame.unused_data
-            if self._frame.eof:
-                self._frame = None
-        count = min(len(buffer), len(self._content))
-        buffer[:count] = self._content[:count]
-        self._content = self._content[count:]
         return count

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,6 @@ from typer.testing import CliRunner
 
 from cacheservice.cli.main import app
 from cacheservice.client import Client, SyncClient
-from cacheservice.client.commands import parts
 from cacheservice.driver.v1 import driver_pb2
 from cacheservice.testing import LocalCluster, wait_until
 from cacheservice.tools.importers.copier import Copier
@@ -41,7 +41,7 @@ def clusters() -> Iterator[Clusters]:
 
 def emptied(cache: SyncClient) -> SyncClient:
     """Deletes in parts: the nodes share this process, and all at once may take them beyond one deadline."""
-    for keys in parts([entry.key for entry in cache.scan()], 1_000):
+    for keys in batched([entry.key for entry in cache.scan()], 1_000, strict=False):
         cache.delete_many(keys)
     return cache
 

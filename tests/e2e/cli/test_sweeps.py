@@ -14,7 +14,7 @@ import grpc
 import pytest
 from typer.testing import CliRunner, Result
 
-from cacheservice.cli.commands.scanning import Pages
+from cacheservice.cli.commands.entries import read_ahead_during
 from cacheservice.cli.main import app
 from cacheservice.client import Client, SyncClient
 from cacheservice.client.cluster.channel import NodeStubs
@@ -118,10 +118,11 @@ async def test_a_page_that_is_read_ahead_has_come_before_anything_is_printed(
 ) -> None:
     await asyncio.to_thread(cache.set_many, {f"cli:{number}": b"v" for number in range(2_500)})
     async with Client(cluster.addresses, timeout=10) as client:
-        pages = Pages(client, "cli:")
-        first = await pages.next()
-        assert await pages.read_ahead_during(iter("ab")) == ["a", "b"]
-    second = await pages.next()  # A closed client makes no call.
+        pages = client.scan("cli:")
+        first = await pages.raw_page()
+        texts, ahead = await read_ahead_during(iter("ab"), pages)
+        assert texts == ["a", "b"]
+        second = ahead.result()
     assert second
     assert {entry.key for entry in first}.isdisjoint(entry.key for entry in second)
 
