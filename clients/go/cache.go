@@ -40,7 +40,7 @@ func (c Cache[T]) Get(ctx context.Context, key string) (value T, err error) {
 	if held := c.client.cluster.copyOf(ctx, key, false); held != nil {
 		return c.decodeCopy(held)
 	}
-	read := call{key: key, kind: getColumns, nesting: nesting{inLoader: isInLoader(ctx)}}
+	read := call{key: key, kind: getColumns, inLoader: isInLoader(ctx)}
 	if err := c.client.cluster.execute(ctx, &read); err != nil {
 		return value, err
 	}
@@ -163,7 +163,7 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 				continue
 			}
 		}
-		calls = append(calls, &call{key: key, kind: getColumns, nesting: nesting{inLoader: inLoader}})
+		calls = append(calls, &call{key: key, kind: getColumns, inLoader: inLoader})
 	}
 	if len(calls) == 0 {
 		return values, nil

@@ -39,7 +39,7 @@ type order struct {
 
 func TestValueComesBackAsItWas(t *testing.T) {
 	simulate(t, func(f fixture, _ *network) {
-		want := order{audit: audit{By: "Ada"}, ID: 1<<62 + 1, At: time.Unix(5, 0).UTC(), Total: big.NewInt(7), Extra: map[string]any{"n": 0.1 + 1e15}}
+		want := order{By: "Ada", ID: 1<<62 + 1, At: time.Unix(5, 0).UTC(), Total: big.NewInt(7), Extra: map[string]any{"n": 0.1 + 1e15}}
 		given := want
 		given.cached = 1
 		must(Typed[order](f.client).Set(f.ctx, f.key, given))

@@ -120,8 +120,7 @@ func (p predicate) findInGroup(members []error, depth int) finding {
 func wrappedBy(err error) []error {
 	if name, _ := typeOf(err); name == "pgconn.ConnectError" {
 		// Its group also has the refusal of TLS, after which pgx has tried without.
-		var refusal sqlError
-		if errors.As(err, &refusal) {
+		if refusal, ok := errors.AsType[sqlError](err); ok {
 			return []error{refusal}
 		}
 	}

@@ -128,8 +128,8 @@ func isTransient(err error) bool {
 
 // isTooLarge reports whether a write was refused for its size. gRPC gives no reason when it refuses a message.
 func isTooLarge(err error) bool {
-	var e *Error
-	return errors.As(err, &e) && (e.Metadata["field"] == "value" ||
+	e, ok := errors.AsType[*Error](err)
+	return ok && (e.Metadata["field"] == "value" ||
 		e.Code == codes.ResourceExhausted && slices.Contains([]string{"", "RESOURCE_EXHAUSTED", "ENTRY_TOO_LARGE"}, e.Reason))
 }
 

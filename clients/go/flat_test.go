@@ -91,7 +91,7 @@ func TestLoneCallsAreFlatAndHaveTheResultsOfBatches(t *testing.T) {
 	inBatches := run(traced, f.key+":batch")
 	f.equal(len(kinds), 0)
 	f.equal(run(f.ctx, f.key+":flat"), inBatches)
-	for _, kind := range strings.Fields("GET GET_OR_LEASE SET SET_IF_ABSENT DELETE TOUCH INCREMENT RATE_LIMIT KEY_RPC") {
+	for kind := range strings.FieldsSeq("GET GET_OR_LEASE SET SET_IF_ABSENT DELETE TOUCH INCREMENT RATE_LIMIT KEY_RPC") {
 		if !kinds[kind] {
 			t.Errorf("no flat %s was sent", kind)
 		}

@@ -24,9 +24,6 @@ const (
 	maxRepeatAttempt = time.Minute
 )
 
-// filterProtocol is the first protocol between nodes that has filters.
-const filterProtocol = 16
-
 // pattern names the entries that an invalidation removes, and says how quickly.
 type pattern struct {
 	prefix, tag string
@@ -68,11 +65,6 @@ func (c *cluster) invalidate(caller context.Context, p pattern, rpc invalidation
 	if err := c.outageError(); err != nil {
 		return 0, err
 	}
-	if p.filter != "" {
-		if err := c.checkFilters(ctx); err != nil {
-			return 0, err
-		}
-	}
 	if err := c.abandoned.wait(limit{caller: ctx}); err != nil {
 		return 0, err
 	}
@@ -103,24 +95,6 @@ func (c *cluster) invalidate(caller context.Context, p pattern, rpc invalidation
 		c.abandoned.add(func() { c.finish(p, rpc, attempts, tried) })
 	}
 	return removed, err
-}
-
-// checkFilters fails if a member would take a filter for a part of the prefix, and so remove nothing. It asks anew,
-// because an upgrade need not change the ring's epoch.
-func (c *cluster) checkFilters(ctx context.Context) error {
-	var described *pb.DescribeResponse
-	err := c.unary(ctx, "", 0, func(ctx context.Context, n *node) (err error) {
-		described, err = pb.NewClusterServiceClient(n.conn).Describe(ctx, &pb.DescribeRequest{})
-		return err
-	})
-	for _, m := range described.GetTopology().GetMembers() {
-		isGone := m.State == pb.MemberState_MEMBER_STATE_DEAD || m.State == pb.MemberState_MEMBER_STATE_LEFT
-		if !isGone && 0 < m.Protocol && m.Protocol < filterProtocol {
-			return kind(codes.FailedPrecondition, "FAILED_PRECONDITION", fmt.Sprintf(
-				"nothing was removed: the version of %s cannot select a tenant's keys. Finish the upgrade of the nodes, or invalidate a prefix with a colon", m.NodeId))
-		}
-	}
-	return err
 }
 
 type invalidationAttempt struct {

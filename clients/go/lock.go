@@ -95,8 +95,8 @@ func (c *Client) acquire(caller context.Context, key string, ttl time.Duration, 
 
 // mayBeHeld reports whether a lock is refused only until an unknown holder's time is up, which is no outage.
 func mayBeHeld(err error) bool {
-	var e *Error
-	return errors.As(err, &e) && e.Is(ErrLockUnavailable) && e.Metadata["retry_after_ms"] != ""
+	e, ok := errors.AsType[*Error](err)
+	return ok && e.Is(ErrLockUnavailable) && e.Metadata["retry_after_ms"] != ""
 }
 
 // Token returns the fencing token, which is higher than that of every earlier holder.

@@ -141,8 +141,8 @@ func isImmutable(t reflect.Type) bool {
 	case reflect.Array:
 		return isImmutable(t.Elem())
 	case reflect.Struct:
-		for i := range t.NumField() {
-			if !isImmutable(t.Field(i).Type) {
+		for field := range t.Fields() {
+			if !isImmutable(field.Type) {
 				return t == reflect.TypeFor[time.Time]()
 			}
 		}

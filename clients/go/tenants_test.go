@@ -108,7 +108,7 @@ func TestNoCallReachesAnEntryWithoutATenant(t *testing.T) {
 		err, _ := out[len(out)-1].Interface().(error)
 		if want, isRead := outcomes[name]; isRead {
 			f.is(err, want)
-		} else if e := new(Error); !errors.As(err, &e) || e.Metadata["field"] != "tenant" {
+		} else if e, ok := errors.AsType[*Error](err); !ok || e.Metadata["field"] != "tenant" {
 			t.Errorf("%s does not ask for a tenant: %v", name, err)
 		}
 		called++
@@ -121,8 +121,7 @@ func TestNoCallReachesAnEntryWithoutATenant(t *testing.T) {
 func TestErrorsAndRepairsUseTheRightKeys(t *testing.T) {
 	f := withTenants(t, tenantOf)
 	must(f.client.Set(f.of("a"), f.key, []byte("no JSON")))
-	var failed KeyErrors
-	f.equal(errors.As(errorOf(f.cache.GetMany(f.of("a"), f.key)), &failed), true)
+	failed, _ := errors.AsType[KeyErrors](errorOf(f.cache.GetMany(f.of("a"), f.key)))
 	f.equal(slices.Collect(maps.Keys(failed)), []string{f.key})
 	f.equal(must(f.cache.GetOrLoad(f.of("a"), f.key, returning("new", nil))), "new")
 	f.equal(must(f.other.Get(f.of("a"), f.key)), "new")
@@ -174,24 +173,6 @@ func TestTheFakeRemovesOnlyATenantsKeys(t *testing.T) {
 	f.equal(must(f.client.InvalidatePrefix(f.of("a"), "use")), 2)
 	f.equal(must(f.client.InvalidateTenant(f.of("ab"), "a")), 1)
 	f.equal(must(f.cache.GetMany(f.of("ab"), slices.Collect(maps.Keys(values))...)), values)
-}
-
-func TestATenantIsNotRemovedWhileAMemberLacksFilters(t *testing.T) {
-	for state, isRefused := range map[pb.MemberState]bool{
-		pb.MemberState_MEMBER_STATE_ALIVE: true, pb.MemberState_MEMBER_STATE_DEAD: false, pb.MemberState_MEMBER_STATE_LEFT: false,
-	} {
-		f := withTenants(t, tenantOf, grpc.WithUnaryInterceptor(func(
-			ctx context.Context, method string, request, response any, conn *grpc.ClientConn, next grpc.UnaryInvoker, options ...grpc.CallOption,
-		) error {
-			err := next(ctx, method, request, response, conn, options...)
-			if described, ok := response.(*pb.DescribeResponse); ok {
-				described.Topology = &pb.Topology{Members: []*pb.Member{{NodeId: "old", State: state, Protocol: 15}}}
-			}
-			return err
-		}))
-		f.equal(errors.Is(errorOf(f.client.InvalidateTenant(f.ctx, "a")), &Error{Code: codes.FailedPrecondition}), isRefused)
-		f.is(errorOf(f.client.InvalidatePrefix(f.of("a"), "user:")), nil)
-	}
 }
 
 func TestStubsWithKeysNeedTheViewWithoutTenants(t *testing.T) {

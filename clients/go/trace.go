@@ -38,8 +38,7 @@ func (s span) end(err *error) {
 		s.SetAttributes(attribute.String("cacheservice.outcome", "miss"))
 	case err != nil && err != ErrConflict && err != ErrLockBusy:
 		name := fmt.Sprintf("%T", err)
-		var e *Error
-		if errors.As(err, &e) {
+		if e, ok := errors.AsType[*Error](err); ok {
 			name = e.Code.String()
 		}
 		s.SetAttributes(attribute.String("error.type", name))

@@ -22,7 +22,7 @@ func (c *cluster) countUncached(ctx context.Context, key string, reason uncached
 	c.reports.Add(strings.Clone(key), reason)
 }
 
-// sendReports ignores errors, such as that of a node which does not know reports.
+// sendReports ignores errors, because reports are only for statistics.
 func (c *cluster) sendReports(requests []*driver.ReleaseLeaseRequest) {
 	calls := make([]*call, len(requests))
 	for i, request := range requests {

@@ -33,7 +33,7 @@ func asBatch(f *driver.FlatRequest) (*driver.ExchangeRequest, error) {
 		operation.Operation = &driver.KeyOperation_Increment{Increment: &pb.IncrementRequest{Key: key, Delta: f.GetFirst(), TtlSeconds: ttl}}
 	case driver.FlatKind_FLAT_KIND_RATE_LIMIT:
 		operation.Operation = &driver.KeyOperation_RateLimit{RateLimit: &pb.RateLimitRequest{
-			Key: key, Limit: uint32(f.GetFirst()), PeriodSeconds: ttl, Burst: proto.Uint32(uint32(f.GetSecond())), Cost: proto.Uint32(uint32(f.GetThird())),
+			Key: key, Limit: uint32(f.GetFirst()), PeriodSeconds: ttl, Burst: new(uint32(f.GetSecond())), Cost: new(uint32(f.GetThird())),
 		}}
 	case driver.FlatKind_FLAT_KIND_KEY_RPC:
 		tag := protowire.AppendTag(nil, protowire.Number(f.GetFirst()), protowire.BytesType)

@@ -163,8 +163,7 @@ func (h handlerStatus) GRPCStatus() *status.Status { return h.status }
 // refusal says nothing of the cause, which may be another caller's error.
 func refusal(err error) *reply {
 	seconds := 1
-	var e *cacheservice.Error
-	if errors.As(err, &e) {
+	if e, ok := errors.AsType[*cacheservice.Error](err); ok {
 		ms, _ := strconv.Atoi(e.Metadata["retry_after_ms"])
 		seconds = max(seconds, (ms+999)/1_000)
 	}

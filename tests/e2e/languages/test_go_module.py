@@ -72,9 +72,8 @@ def test_the_samples_are_short_and_come_from_tested_files(page: str) -> None:
         assert len(sample.splitlines()) <= 20
 
 
-@pytest.mark.parametrize("module", [".", "internal/metricstest"], ids=["oldest packages", "new packages"])
-def test_the_sample_service_caches_its_queries(cluster: ProcessCluster, tmp_path: Path, module: str) -> None:
-    go("build", "-C", module, "-o", str(tmp_path), "cacheservice/example")
+def test_the_sample_service_caches_its_queries(cluster: ProcessCluster, tmp_path: Path) -> None:
+    go("build", "-o", str(tmp_path), "./example")
     port, log, user = free_port(), tmp_path / "log", secrets.token_hex(4)
 
     def listens() -> bool:

@@ -277,21 +277,19 @@ func TestANodeThatRefusesALeaseIsLeftAlone(t *testing.T) {
 }
 
 func TestAStreamThatFailsTakesItsCopiesAndIsOpenedAgainLater(t *testing.T) {
-	for code, pause := range map[codes.Code]time.Duration{codes.Unavailable: time.Second, codes.Unimplemented: time.Minute} {
-		simulate(t, func(f *fixture) {
-			f.hold(key, "1")
-			f.failures <- status.Error(code, "")
+	simulate(t, func(f *fixture) {
+		f.hold(key, "1")
+		f.failures <- status.Error(codes.Unavailable, "")
+		synctest.Wait()
+		f.equal(f.Stats(), Stats{})
+		for i, wait := range []time.Duration{failurePause - 1, 1} {
+			time.Sleep(wait)
 			synctest.Wait()
-			f.equal(f.Stats(), Stats{})
-			for i, wait := range []time.Duration{pause - 1, 1} {
-				time.Sleep(wait)
-				synctest.Wait()
-				f.equal(f.get(key)+f.get(key), "")
-				synctest.Wait()
-				f.equal(int(f.opened.Load()), 1+i)
-			}
-		})
-	}
+			f.equal(f.get(key)+f.get(key), "")
+			synctest.Wait()
+			f.equal(int(f.opened.Load()), 1+i)
+		}
+	})
 }
 
 func TestTheLeastRecentlyUsedCopyMakesRoom(t *testing.T) {

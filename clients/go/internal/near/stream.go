@@ -8,18 +8,14 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	driver "cacheservice/driver/v1"
 )
 
 const (
 	maxRows = 1_000 // Of the reads in a message, and of its uses.
 
-	refusalPause       = 100 * time.Millisecond // Without requests, after the node has refused a lease.
-	failurePause       = time.Second
-	unimplementedPause = time.Minute
+	refusalPause = 100 * time.Millisecond // Without requests, after the node has refused a lease.
+	failurePause = time.Second
 )
 
 // stream asks one node for leases and copies, and applies its grants and recalls. One goroutine sends and another
@@ -66,11 +62,7 @@ func startStream(c *Cache, node Node) *stream {
 	go func() {
 		err := s.run(node)
 		c.config.Logger.Debug("cacheservice: a stream of the near cache has ended", "error", err)
-		if status.Code(err) == codes.Unimplemented {
-			node.Sleep(unimplementedPause)
-		} else {
-			node.Sleep(failurePause)
-		}
+		node.Sleep(failurePause)
 		c.mutex.Lock()
 		defer c.mutex.Unlock()
 		delete(c.streams, node)
