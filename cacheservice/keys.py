@@ -26,7 +26,7 @@ DATABASES: Final = 16
 DATABASE_0_TAG: Final = ""
 """Stands for all keys of database 0 in an invalidation between nodes or regions. No real tag is empty."""
 TENANT_MARK: Final = "@t="
-"""With the name after it, the *mark* that a tenant's keys have; see client/tenants.py."""
+"""With the name after it, the *mark* that a tenant's keys have; see client/keys/tenants.py."""
 MAX_COUNTED_NAMESPACES: Final = 100
 
 _BASE: Final = ord(RESERVED)

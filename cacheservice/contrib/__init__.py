@@ -1,4 +1,5 @@
 """Adapters for frameworks: Django, dogpile.cache, SQLAlchemy, FastAPI with Starlette, and grpcio.
 
-Each is a module of its own, and imports its framework. All but SQLAlchemy's have an extra of the same name.
+Each imports its framework and shared/, but no other adapter. All but SQLAlchemy's have an extra of the same
+name. tests/unit/contrib/inner_names.txt lists what they use of the client beyond its public names.
 """

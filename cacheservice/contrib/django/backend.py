@@ -23,8 +23,7 @@ from cacheservice.client.loading.uncached import Reason
 from cacheservice.client.near_cache.option import NearCache
 from cacheservice.client.transactions.django import has_rows
 from cacheservice.client.values.arguments import checked_seconds
-from cacheservice.contrib.django import checks as django_checks
-from cacheservice.contrib.django import writes as django_writes
+from cacheservice.contrib.django import checks, writes
 from cacheservice.contrib.django.lock import CacheLock, is_lock
 from cacheservice.contrib.django.options import check_options, with_stored_prefixes
 from cacheservice.contrib.django.pending_changes import ADDED
@@ -182,7 +181,7 @@ class CacheServiceCache(BaseCache):
             if found is not None:  # The commit would not store a value in its place.
                 self._remove_unreadable(stored, found)
             return self._transactions.hold(stored, data, ttl)
-        work = django_writes.add(stored, data, ttl, self._values, () if is_copy else (ADDED,))
+        work = writes.add(stored, data, ttl, self._values, () if is_copy else (ADDED,))
         is_added = self._shared.call([stored], work, False)
         if is_added and ttl:
             self._transactions.note_stored([stored])
@@ -213,7 +212,7 @@ class CacheServiceCache(BaseCache):
             if write := self._transactions.waiting(stored):
                 write.ttl = ttl
                 return True
-            return self._shared.call([stored], django_writes.touch(stored, ttl, self._values), False)
+            return self._shared.call([stored], writes.touch(stored, ttl, self._values), False)
         return bool(self._transactions.delete_many([stored]))
 
     async def atouch(
@@ -238,9 +237,7 @@ class CacheServiceCache(BaseCache):
         stored = self._cache_key(key, version)
         self._transactions.store_now(stored)
         asked_at = real_time()
-        if (
-            value := self._shared.call([stored], django_writes.incr(stored, delta, self._values), None)
-        ) is None:
+        if (value := self._shared.call([stored], writes.incr(stored, delta, self._values), None)) is None:
             self._transactions.note_read(stored, None, asked_at)  # The usual `set` to 1 follows.
         return _require_found(key, value)
 
@@ -261,7 +258,7 @@ class CacheServiceCache(BaseCache):
             self._transactions.set_many({keys[1]: self._values.moved(*keys, write.data)}, write.ttl)
             return target
         return _require_found(
-            key, target if self._shared.call(keys, django_writes.move(*keys, self._values), False) else None
+            key, target if self._shared.call(keys, writes.move(*keys, self._values), False) else None
         )
 
     async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
@@ -387,16 +384,12 @@ class CacheServiceCache(BaseCache):
 
     def _remove_unreadable(self, stored: str, data: bytes) -> bool:
         """Returns False if the cache fails."""
-        return (
-            self._shared.call([stored], django_writes.remove({stored: data}), None, is_fill=True) is not None
-        )
+        return self._shared.call([stored], writes.remove({stored: data}), None, is_fill=True) is not None
 
     def _fill(self, stored: str, data: bytes, ttl: float, *, is_constant: bool = False) -> None:
         """Stores a value that was loaded without the key's lease, unless the key has an entry."""
         if ttl and not self._transactions.keeps_private(stored, data, ttl, is_constant=is_constant):
-            self._shared.call(
-                [stored], django_writes.add(stored, data, ttl, self._values), False, is_fill=True
-            )
+            self._shared.call([stored], writes.add(stored, data, ttl, self._values), False, is_fill=True)
 
     # django-redis's additions, with its signatures. `client`, `itersize` and `sleep` are ignored.
     # ruff: disable[ARG002]
@@ -497,7 +490,7 @@ class CacheServiceCache(BaseCache):
             if scope is None or scope.mark or plain not in locks
         ]
         deleted = self._transactions.delete_many(own) if own else 0
-        freed = self._shared.call(locks, django_writes.remove(locks), None) if locks else 0
+        freed = self._shared.call(locks, writes.remove(locks), None) if locks else 0
         if names and None in (deleted, freed):  # The cache fails, so any of them may be a lock.
             self._shared.delete_many(names, self._prefix)
         return bool(freed or deleted)
@@ -566,7 +559,7 @@ class CacheServiceCache(BaseCache):
         return self._values.decode(stored, self._transactions.get(stored), default)
 
 
-django_checks.register(CacheServiceCache)
+checks.register(CacheServiceCache)
 
 
 async def _made(default: Any) -> Any:

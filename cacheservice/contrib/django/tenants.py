@@ -7,7 +7,7 @@ from django.utils.module_loading import import_string
 
 from cacheservice.client.keys.tenants import Scope, Tenants
 from cacheservice.client.values.arguments import check_option
-from cacheservice.contrib.django import renderings as django_renderings
+from cacheservice.contrib.django import renderings
 from cacheservice.contrib.django import sessions as django_sessions
 
 
@@ -33,16 +33,16 @@ class SiteTenants:
         if self._is_shared(text := str(key)):
             return None
         scope = self._tenants.scope()
-        if text.startswith(django_renderings.PREFIXES):
-            django_renderings.note_read(self._tenants, text, scope)
+        if text.startswith(renderings.PREFIXES):
+            renderings.note_read(self._tenants, text, scope)
         return scope
 
     def scope_of_rendering(self, key: object) -> Scope | None:
         """Returns the scope in which Django has read a page or fragment; None for any other key."""
         text = str(key)
-        if not text.startswith(django_renderings.PREFIXES) or self._is_shared(text):
+        if not text.startswith(renderings.PREFIXES) or self._is_shared(text):
             return None
-        return django_renderings.scope_of_read(self._tenants, text)
+        return renderings.scope_of_read(self._tenants, text)
 
     def _is_shared(self, key: str) -> bool:
         if not django_sessions.is_session(key):

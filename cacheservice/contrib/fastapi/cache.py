@@ -320,7 +320,7 @@ async def _response_of_dependencies(response: Response) -> Response:
 def _with_dependencies(endpoint: Callable[..., Any]) -> Signature:
     """Returns the endpoint's signature with the parameter _DEPENDENCIES."""
     try:
-        # Older versions of FastAPI would look for the names in annotations in this module.
+        # FastAPI cannot look up the names in the annotations of a partial or an object behind our wrapper.
         original = signature(endpoint, eval_str=True)
     except NameError:
         original = signature(endpoint, annotation_format=Format.FORWARDREF)
