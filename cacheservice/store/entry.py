@@ -43,6 +43,8 @@ _RARE_BYTES: Final = 8
 _LOCK: Final = 1
 """Stands in place of `outlives_fields_ms` in a lock. Only a hash has fields, so a node or a reader of files
 that knows nothing of locks ignores it, and passes it on."""
+_POSSIBLE_LOCK: Final = 3
+"""The same for `Entry.may_be_lock`."""
 _FLAG_BYTES: Final = [bytes((flags,)) for flags in range(256)]
 _VERSION_START: Final = 8
 _CREATED_START: Final = 16
@@ -93,6 +95,7 @@ class Entry(Record):
         source_version: int = 0,
         outlives_fields_ms: int = 0,
         is_lock: bool = False,
+        may_be_lock: bool = False,
     ) -> None:
         self.value = value
         self.version = version
@@ -120,6 +123,8 @@ class Entry(Record):
         """For a hash that `expires` with its last field: how much later its own time to live ends."""
         self.is_lock = is_lock
         """Whether the entry is a lock, and so is evicted last. A collection is none."""
+        self.may_be_lock = may_be_lock
+        """Whether the entry is no lock of ours, but was written as most programs take one; see tiers.py."""
 
     @property
     def is_plain(self) -> bool:
@@ -135,6 +140,7 @@ class Entry(Record):
             or self.source_version
             or self.outlives_fields_ms
             or self.is_lock
+            or self.may_be_lock
         )
 
     @property
@@ -152,7 +158,9 @@ class Entry(Record):
 
     def successor(self, created: int, expires: int) -> Entry:
         """Returns an entry without value and version that has what an edit, renaming or copy inherits."""
-        entry = Entry(b"", 0, created, expires, tags=self.tags, is_lock=self.is_lock)
+        entry = Entry(
+            b"", 0, created, expires, tags=self.tags, is_lock=self.is_lock, may_be_lock=self.may_be_lock
+        )
         if self.provisional:  # It takes over the contents, and so must not outlive them.
             entry.make_provisional(self.expires)
         return entry
@@ -175,7 +183,8 @@ def pack(entry: Entry) -> Packed:
     tag_bytes = "\0".join(entry.tags).encode() if entry.tags else b""
     flags = _HAS_OPTIONS | _IS_ABSENT * entry.absent | _IS_COLLECTION * entry.collection
     flags |= _IS_PROVISIONAL * entry.provisional
-    if rare := _LOCK if entry.is_lock and not entry.collection else entry.outlives_fields_ms:
+    mark = 0 if entry.collection else _LOCK if entry.is_lock else _POSSIBLE_LOCK if entry.may_be_lock else 0
+    if rare := mark or entry.outlives_fields_ms:
         flags |= _OUTLIVES_FIELDS
         tag_bytes = rare.to_bytes(_RARE_BYTES) + tag_bytes
     if entry.source_version:
@@ -229,7 +238,7 @@ def head_of(packed: bytes) -> Entry:
     )
     if not flags:
         return Entry(b"", version, created, expires)
-    lock = is_lock(packed)
+    mark = _lock_mark(packed)
     return Entry(
         b"",
         version,
@@ -243,8 +252,9 @@ def head_of(packed: bytes) -> Entry:
         flags & _IS_COLLECTION > 0,
         flags & _IS_PROVISIONAL > 0,
         source_version_of(packed) if flags & _HAS_SOURCE_VERSION else 0,
-        _outlives_fields_ms(packed) if flags & _OUTLIVES_FIELDS and not lock else 0,
-        lock,
+        _outlives_fields_ms(packed) if flags & _OUTLIVES_FIELDS and not mark else 0,
+        mark == _LOCK,
+        mark == _POSSIBLE_LOCK,
     )
 
 
@@ -351,8 +361,19 @@ def is_provisional(packed: bytes) -> bool:
 
 def is_lock(packed: bytes) -> bool:
     """Reads `Entry.is_lock` without unpacking the rest."""
-    flags = packed[FLAGS] & (_OUTLIVES_FIELDS | _IS_COLLECTION)
-    return flags == _OUTLIVES_FIELDS and _outlives_fields_ms(packed) == _LOCK
+    return _lock_mark(packed) == _LOCK
+
+
+def may_be_lock(packed: bytes) -> bool:
+    """Reads `Entry.may_be_lock` without unpacking the rest."""
+    return _lock_mark(packed) == _POSSIBLE_LOCK
+
+
+def _lock_mark(packed: bytes) -> int:
+    if packed[FLAGS] & (_OUTLIVES_FIELDS | _IS_COLLECTION) != _OUTLIVES_FIELDS:
+        return 0
+    mark = _outlives_fields_ms(packed)
+    return mark if mark in (_LOCK, _POSSIBLE_LOCK) else 0
 
 
 def is_rate_limit(packed: bytes) -> bool:

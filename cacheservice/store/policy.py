@@ -12,6 +12,8 @@ QUEUES: Final = 5
 """Number of a policy's queues. One for each protected tier follows, and all must be below FIRST_SLOT."""
 _TIER_SHIFT: Final = 4
 """The mark of a protected slot is its tier, shifted by this. A policy's own marks are lower."""
+_WATCHED: Final = 1
+"""Added to the mark of a protected slot until its next use; see `watch`."""
 
 
 class Queues:
@@ -147,7 +149,17 @@ class EvictionPolicy(Queues):
         self._insert_protected(tier, slot, self._links[end] if cold else end)
 
     def use_protected(self, slot: int) -> None:
-        self.move_to_end(_queue_of(self.tier_of(slot)), slot)
+        tier = self.tier_of(slot)
+        self.marks[slot] = tier << _TIER_SHIFT
+        self.move_to_end(_queue_of(tier), slot)
+
+    def watch(self, slot: int) -> None:
+        """Makes `is_watched` true for a protected slot, until it is used or moved."""
+        self.marks[slot] = self.tier_of(slot) << _TIER_SHIFT | _WATCHED
+
+    def is_watched(self, slot: int) -> bool:
+        mark: int = self.marks[slot]
+        return self.tier_of(slot) > 0 and mark & _WATCHED > 0
 
     def remove_protected(self, slot: int) -> None:
         self.unlink(slot)

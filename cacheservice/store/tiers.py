@@ -14,24 +14,31 @@ from collections.abc import Callable
 from typing import Final
 
 from cacheservice.keys import is_in_database_0
-from cacheservice.store.entry import is_lock, is_rate_limit, never_dies
+from cacheservice.store.entry import is_lock, is_rate_limit, may_be_lock, never_dies
 
 CACHED: Final = 0
 SPREAD_PERMANENT: Final = 1
 """Entries without a time to live in spread Redis databases. They may be jobs, but also a whole cache."""
-RATE_LIMITS: Final = 2
-PERMANENT: Final = 3
+POSSIBLE_LOCKS: Final = 2
+"""Small values that were written only if absent, with a time to live. They may also be a whole cache."""
+RATE_LIMITS: Final = 3
+PERMANENT: Final = 4
 """Entries without a time to live in colocated namespaces, where Redis's clients keep such things as jobs."""
-LOCKS: Final = 4
-PROTECTED_TIERS: Final = [SPREAD_PERMANENT, RATE_LIMITS, PERMANENT, LOCKS]
+LOCKS: Final = 5
+PROTECTED_TIERS: Final = [SPREAD_PERMANENT, POSSIBLE_LOCKS, RATE_LIMITS, PERMANENT, LOCKS]
 """In the order in which they give way to each other."""
 
 PROTECTED_PART: Final = 2
-"""Protected entries take at most one part in so many of the memory."""
+"""Protected entries take at most one part in so many of the memory, apart from possible locks."""
 RATE_LIMIT_PART: Final = 4
 """The same for rate limits alone, which anybody can create who can call an application."""
 LOCK_PART: Final = 8
-"""The same for locks alone, so that they cannot take the place of all jobs."""
+"""The same for locks alone, so that they cannot take the place of all jobs.
+
+Possible locks have what locks leave of it, and take nothing from the shares of the other tiers.
+"""
+MAX_LOCK_BYTES: Final = 128
+"""Size of the largest value that may be a lock."""
 
 
 class TierBytes:
@@ -55,6 +62,8 @@ class TierBytes:
         """Returns the bytes that a protected tier may take, of what the higher ones leave."""
         if tier == LOCKS:
             return limit // LOCK_PART
+        if tier == POSSIBLE_LOCKS:
+            return max(0, limit // LOCK_PART - self._bytes[LOCKS])
         left = limit // PROTECTED_PART - min(self._bytes[LOCKS], limit // LOCK_PART)
         if tier == PERMANENT:
             return left
@@ -66,6 +75,13 @@ class TierBytes:
     def room(self, tier: int, limit: int) -> int:
         """Returns the bytes that are left of a protected tier's share; negative if it takes more."""
         return self.share(tier, limit) - self._bytes[tier]
+
+    def marks_possible_locks(self, limit: int) -> bool:
+        """Whether a further possible lock gets its mark, which takes 34 bytes.
+
+        A cache that is filled by such writes gets only enough marks to keep their tier demoted.
+        """
+        return self.room(POSSIBLE_LOCKS, limit) >= -(limit // LOCK_PART // 8)
 
 
 def tier_for(key: str, packed: bytes, is_colocated: Callable[[str], bool] | None) -> int:
@@ -81,4 +97,6 @@ def tier_for(key: str, packed: bytes, is_colocated: Callable[[str], bool] | None
             return PERMANENT
         if not is_in_database_0(key):
             return SPREAD_PERMANENT
+    elif may_be_lock(packed):
+        return POSSIBLE_LOCKS
     return RATE_LIMITS if is_rate_limit(packed) else CACHED

@@ -32,6 +32,7 @@ class Cause(StrEnum):
     PILING_UP = "loads-pile-up"
     NAMESPACE_FULL = "a-namespace-is-full"
     EVICTED = "a-database-has-lost-entries"
+    UNREAD = "unread-entries-keep-memory"
     LOST = "noeviction-entries-were-lost"
     NO_ROOM_FOR_COPIES = "replicas-have-no-room"
     MISSING_REPLICAS = "entries-have-too-few-copies"
@@ -90,7 +91,14 @@ class Availability:
 class Debouncer:
     """Hides a problem until it has lasted for DEBOUNCE_MS. It must see several assessments in that time."""
 
-    _AT_ONCE = (Cause.MISSING_REPLICAS, Cause.CRITICAL_DOMAIN, Cause.FEW_NODES, Cause.DRAINING, Cause.AWAITED)
+    _AT_ONCE = (
+        Cause.MISSING_REPLICAS,
+        Cause.CRITICAL_DOMAIN,
+        Cause.FEW_NODES,
+        Cause.DRAINING,
+        Cause.AWAITED,
+        Cause.UNREAD,
+    )
 
     def __init__(self) -> None:
         # An outage counts from its beginning although its cause changes. The first is the node's start.

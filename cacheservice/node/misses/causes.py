@@ -202,6 +202,10 @@ class MissCauses(ShardObserver):
 
     # Misses.
 
+    def evicted_misses(self) -> int:
+        """Returns the number of misses in the counted namespaces whose entry was evicted."""
+        return sum([each.by_cause[_EVICTED] for each in self.by_namespace.values()])
+
     def missed(self, name: str, key: str, weight: int, now: int) -> None:
         counts = self.by_namespace.get(name) or self.by_namespace.setdefault(name, MissCounts())
         found = self._find(key, self._store.peek(key, now), now)

@@ -7,6 +7,7 @@ from cacheservice.errors import EntryTooLarge, NamespaceFull, Overloaded, format
 from cacheservice.node.shard.shard import Shard
 from cacheservice.store import Packed, contents_bytes
 from cacheservice.store.bounds import MIN_ENTRY_BYTES, ROOM_BYTES
+from cacheservice.store.tiers import MAX_LOCK_BYTES
 
 _SMALL_BYTES: Final = 64 * 1024
 """Up to this size, only the store checks an entry against its partition: it could displace little."""
@@ -143,3 +144,11 @@ def _growth(shard: Shard, key: str, packed: Packed | None) -> int:
     current = part.peek(key, shard.clock.now_ms())
     replaced = 0 if current is None else part.cost(key, shard.compression.decompress(current))
     return (0 if packed is None else part.cost(key, packed)) - replaced
+
+
+def may_be_lock(shard: Shard, key: str, value_bytes: int) -> bool:
+    """Returns `Entry.may_be_lock` for a value that is written only if absent, with a time to live."""
+    if value_bytes > MAX_LOCK_BYTES:
+        return False
+    part = shard.store.parts[shard.store.part_of(key)]
+    return part.evicts and part.tiers.marks_possible_locks(part.limit)

@@ -22,7 +22,7 @@ from cacheservice.node.collections.forms import fitted, to_packed
 from cacheservice.node.collections.large import large_in
 from cacheservice.node.collections.stored import NO_IDS, StoredCollection, has_rows, start_of, unpack_head
 from cacheservice.node.operations import GetOutcome, Transaction
-from cacheservice.node.shard import expiry, large, reading
+from cacheservice.node.shard import expiry, large, reading, room
 from cacheservice.node.shard.collections import next_expiry_ms
 from cacheservice.node.shard.shard import Shard
 from cacheservice.node.shard.stats.traffic import DELETE, WRITE
@@ -155,8 +155,9 @@ class Keyspace:
         else:
             times = expiry.expiry_times(self._shard, key, min(ttl_ms, _MAX_TTL_MS), 0, self.now)
             head.expires, head.stale_ms = times
-        may_be_lock = ttl_ms and exact and not head.load_ms
-        if not may_be_lock:
+        if ttl_ms and exact and not head.load_ms:
+            head.may_be_lock = not self.kind(key) and room.may_be_lock(self._shard, key, len(value))
+        else:
             self._shard.loading.limit_to_window(key, head, b"")
         self.mark_replaced(key)
         self._stage(key, Item("value", head, value))

@@ -53,6 +53,8 @@ class Facts:
     """The namespaces that never evict, and have entries here for which a replica has no room."""
     evicted: frozenset[str] = frozenset()
     """The colocated namespaces whose entries without a time to live were evicted within EVICTED_HOURS."""
+    unread: frozenset[str] = frozenset()
+    """The namespaces whose entries without a time to live are not read, and displace entries that are."""
     noeviction: frozenset[str] = frozenset()
     """The volatile namespaces that never evict; "" is the default one."""
     noeviction_left_seconds: Mapping[str, int] = field(default_factory=dict)

@@ -77,6 +77,7 @@ def facts_of(node: Node, starting: str | None = None, name_of: Callable[[str], s
             for name, at in node.misses.permanent_evicted_at.items()
             if node.now_ms() - at < EVICTED_HOURS * 3_600_000
         ),
+        unread=frozenset(name for each in node.unread for name in each.namespaces),
         noeviction=frozenset(node.namespaces.noeviction_names()),
         noeviction_left_seconds={
             node_id: ceil(left_ms / 1_000)
@@ -133,6 +134,8 @@ class NodeStatus:
         self._assessed = Availability({})
 
     def current(self) -> Availability:
+        for each in self._node.unread:
+            each.maintain(self._clock.now_ms())
         facts = facts_of(self._node, self._starting(), self._name_of)
         view, members = facts.view, facts.configuration.members
         self._roster.update(members, view.left | (view.dead - facts.recently_dead))

@@ -163,6 +163,14 @@ def _short_of_memory(facts: Facts) -> Iterator[Problem]:
             f" {EVICTED_HOURS} hours",
             'raise max_memory; set policy = "noeviction" with a share where they are jobs or sessions',
         )
+    if facts.unread:
+        yield Problem(
+            Cause.UNREAD,
+            f"{namespaces_text(facts.unread)}: entries without a time to live are not read, but keep memory"
+            " from entries that are",
+            "if they are a cache, set default_ttl_seconds there and flush them;"
+            ' if they are jobs or sessions, set policy = "noeviction" with a share',
+        )
     if facts.nearly_full:
         names = namespaces_text(facts.nearly_full)
         reason = f"{names}: over {NEARLY_FULL:.0%} full, and writes are refused at 100%"

@@ -11,8 +11,10 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from cacheservice.client import Client
-from cacheservice.errors import FailedPrecondition
+from cacheservice.driver.v1.driver_pb2 import SetRequest
+from cacheservice.errors import FailedPrecondition, InvalidArgument
 from cacheservice.tools.importers.retries import call_with_retries
+from cacheservice.v1.cache_pb2 import LOCK_KIND_BEST_EFFORT, SET_OUTCOME_STORED
 from cacheservice.v1.cluster_pb2 import Topology
 
 HISTORY_KEY: Final = "cacheservice-copy:history"
@@ -71,7 +73,22 @@ async def _write(target: Client, copies: Sequence[CompleteCopy], version: int) -
     """Returns False if another copy has changed the record since `version`."""
     now = time.monotonic()
     value = json.dumps([each._replace(began=each.began - now) for each in copies]).encode()
-    done = await target.set(
-        HISTORY_KEY, value, _TTL_SECONDS, if_absent=not version, if_version=version or None
-    )
-    return done.stored
+    request = SetRequest(key=HISTORY_KEY, value=value, ttl_seconds=_TTL_SECONDS)
+    if version:
+        request.if_version = version
+    else:
+        request.if_absent = True
+
+    async def send() -> bool:
+        done = await target.nodes.call(
+            lambda node, timeout: node.driver.Set(request, timeout=timeout), idempotent=False
+        )
+        return bool(done.outcome == SET_OUTCOME_STORED)
+
+    request.lock, request.exact_ttl = LOCK_KIND_BEST_EFFORT, True  # So it is not evicted.
+    try:
+        return await send()
+    except InvalidArgument:  # The namespace has a lower max_ttl_seconds, or travels to other regions.
+        request.ClearField("lock")
+        request.exact_ttl = False
+        return await send()

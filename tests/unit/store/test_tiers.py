@@ -17,6 +17,7 @@ from cacheservice.store.tiers import (
     CACHED,
     LOCKS,
     PERMANENT,
+    POSSIBLE_LOCKS,
     PROTECTED_TIERS,
     RATE_LIMITS,
     SPREAD_PERMANENT,
@@ -38,6 +39,7 @@ def bucket() -> bytes:
 PAGE = pack(Entry(bytes(1_000), 1, 0, LATER))
 JOB = pack(Entry(bytes(100), 1, 0))
 LOCK = pack(Entry(b"holder", 1, 0, LATER, is_lock=True))
+SET_NX = pack(Entry(b"holder", 1, 0, LATER, may_be_lock=True))
 LIMIT = pack(Entry(bucket(), 1, 0, LATER))
 
 
@@ -70,6 +72,8 @@ def fill_each_tier(store: Store, size: float) -> set[str]:
     ("key", "packed", "tier"),
     [
         ("a", LOCK, LOCKS),
+        ("a", SET_NX, POSSIBLE_LOCKS),
+        ("a", pack(Entry(b"persisted", 1, 0, may_be_lock=True)), CACHED),
         ("a", LIMIT, RATE_LIMITS),
         ("a", pack(Entry(bucket(), 2, 0, LATER, source_version=1)), RATE_LIMITS),
         ("a", pack(Entry(bytes(len(bucket())), 1, 0, LATER)), CACHED),
@@ -79,7 +83,7 @@ def fill_each_tier(store: Store, size: float) -> set[str]:
         ("@db1:a", JOB, SPREAD_PERMANENT),
         ("@db1:a", PAGE, CACHED),
     ],
-    ids=range(9),
+    ids=range(11),
 )
 def test_the_tier_follows_from_key_and_entry(key: str, packed: bytes, tier: int) -> None:
     assert tier_for(key, packed, lambda key: key.startswith("colocated:")) == tier
@@ -290,3 +294,12 @@ def test_the_books_and_the_shares_hold_whatever_is_written(policy: str) -> None:
             assert all(meter.tiers.of(tier) == store.tiers.of(tier) for tier in PROTECTED_TIERS)
             protected = [store.cost(key, store.peek(key, 0) or b"") for key in store if store.tier_of(key)]
             assert sum(protected) <= store.limit // 2
+
+
+@each_policy
+def test_a_flood_of_possible_locks_displaces_no_protected_entry(policy: str) -> None:
+    store = new_store(SIZE, policy)
+    protected = fill_each_tier(store, SIZE / 10) | set(fill(store, "@db1:more", JOB, SIZE / 6))
+    fill(store, "fill", SET_NX, 3 * SIZE)
+    assert protected <= set(store)
+    check_books(store)

@@ -138,7 +138,7 @@ def test_a_new_layout_of_entries_has_a_new_number_and_a_new_protocol() -> None:
     """If this fails, raise LAYOUT, PROTOCOL and OLDEST_PROTOCOL, and record the result here."""
     entry = Entry(**{name: getattr(each, name) for name, each in variants(ENTRY)})
     entry.stale_if_error_ms, entry.load_ms, entry.source_version = 3, 4, 5
-    entry.is_lock = False  # A collection is none.
+    entry.is_lock = entry.may_be_lock = False  # A collection is none.
     assert unpack(pack(entry)) == entry
     assert (LAYOUT, pack(entry).hex()) == (
         1,
@@ -152,6 +152,7 @@ def test_a_new_layout_of_entries_has_a_new_number_and_a_new_protocol() -> None:
 def test_a_lock_is_packed_like_a_field_that_only_hashes_use() -> None:
     """So nodes that know nothing of locks accept the entry, and keep its mark."""
     assert pack(ENTRY(is_lock=True)) == pack(ENTRY(outlives_fields_ms=1))
+    assert pack(ENTRY(may_be_lock=True)) == pack(ENTRY(outlives_fields_ms=3))
     assert not unpack(pack(ENTRY(outlives_fields_ms=1, collection=True))).is_lock
 
 
@@ -160,7 +161,11 @@ def test_an_edit_and_a_dump_keep_all_but_the_fields_of_one_write() -> None:
     of_one_write |= {"stale_ms", "stale_if_error_ms", "load_ms", "absent"}
     inherited = fields(ENTRY()).keys() - of_one_write
     assert kept(lambda entry: entry.successor(0, 0)) == inherited - {"value", "collection"}
-    assert kept(lambda entry: entry_in(payload_of(entry))) == inherited - {"provisional", "is_lock"}
+    assert kept(lambda entry: entry_in(payload_of(entry))) == inherited - {
+        "provisional",
+        "is_lock",
+        "may_be_lock",
+    }
 
 
 def test_a_backup_keeps_the_fields_that_a_write_can_set() -> None:
@@ -416,7 +421,7 @@ def test_an_export_has_a_column_for_each_field_of_an_entry_that_is_not_listed() 
         return Entry(**same, created=NOW - row["age_ms"], expires=NOW + row["ttl_ms"])
 
     of_loads = {"stale_ms", "stale_if_error_ms", "load_ms", "provisional", "source_version"}
-    assert lost(ENTRY, exported) == of_loads | {"outlives_fields_ms", "is_lock"}
+    assert lost(ENTRY, exported) == of_loads | {"outlives_fields_ms", "is_lock", "may_be_lock"}
 
 
 def test_a_page_token_keeps_the_fields_that_the_next_request_does_not_bring() -> None:
