@@ -49,6 +49,7 @@ from cacheservice.rpc.server import (
     check_deadline,
     is_awaitable,
     response_too_large,
+    too_many_waiting,
 )
 from cacheservice.rpc.stall_check import StallCheck
 from cacheservice.rpc.timing import QueueDelayEstimator, SlowRequestTracker
@@ -60,6 +61,8 @@ from cacheservice.wire.status import STATUS_DETAILS_KEY
 
 MAX_IN_FLIGHT = 64
 """Maximum number of a pipelined stream's requests that wait for their responses."""
+MAX_WAITING_CALLS = 1_500
+"""Calls of one connection that may wait for other calls. grpcio cannot change its limit on streams."""
 MAX_PENDING_CALLS = 30_000
 """Calls that may wait inside grpcio for the event loop. By default it cancels calls at random from 1,000 on,
 whoever makes them. This is well above the limit on open calls, which refuses the greedy caller alone."""
@@ -89,6 +92,7 @@ class GrpcioServer:
         self._arrivals = QueueDelayEstimator()
         self._stall_check = StallCheck(pool or ConnectionPool())
         self._calls: set[_Call] = set()
+        self._waiting: Counter[str] = Counter()
         self._call_bytes: Counter[str] = Counter()
         """Estimated memory of the open calls, by the address of their connection."""
         self._released = asyncio.Event()
@@ -160,7 +164,7 @@ class GrpcioServer:
 
     async def _serve(self, path: str, method: Method, _: object, context: _GrpcContext) -> bytes:
         """Runs one call. Returns its response, or sets the status of its error."""
-        call = _Call(path, method, context)
+        call = _Call(path, method, context, self._waiting)
         with ExitStack() as cleanup:
             try:
                 self._calls.add(call)
@@ -235,6 +239,8 @@ class GrpcioServer:
             request = await call.only_request()
             if not call.path.startswith(self._priority_paths):
                 await self._released.wait()
+                if method.response_streaming:
+                    call.wait_apart()
             await require_caller()
         result = method.handler(request, call)
         if isinstance(result, PendingResponse):
@@ -260,8 +266,11 @@ class GrpcioServer:
 class _Call:
     """Implements rpc.server.Context on a grpc.aio.ServicerContext."""
 
-    def __init__(self, path: str, method: Method, context: _GrpcContext) -> None:
+    def __init__(self, path: str, method: Method, context: _GrpcContext, waiting: Counter[str]) -> None:
+        """`waiting` has the number of calls in `wait_apart` by connection."""
         self.path = path
+        self._waiting = waiting
+        self._is_waiting = False
         metadata: Any = context.invocation_metadata() or ()
         texts: dict[str, str] = {name: value for name, value in metadata if isinstance(value, str)}
         self.headers = {name: value for name, value in texts.items() if is_common(name)}
@@ -310,6 +319,21 @@ class _Call:
 
     def reserve_response(self, size: int) -> None:
         """Does nothing: this transport has no memory budget, so it refuses no response for lack of memory."""
+
+    def wait_apart(self) -> None:
+        if self._is_waiting or self._task is None or self._task.done():
+            return
+        connection = self.peer_address
+        if self._waiting[connection] >= MAX_WAITING_CALLS:
+            raise too_many_waiting("open a second channel, or use the builtin transport")
+        self._is_waiting = True
+        self._waiting[connection] += 1
+        self._task.add_done_callback(lambda _: self._end_wait(connection))
+
+    def _end_wait(self, connection: str) -> None:
+        self._waiting[connection] -= 1
+        if not self._waiting[connection]:
+            del self._waiting[connection]
 
     async def only_request(self) -> Any:
         """Reads and parses the request of a call that takes exactly one."""
@@ -490,7 +514,7 @@ def _channel_arguments(max_message_bytes: int) -> list[tuple[str, int]]:
         ("grpc.max_receive_message_length", max_message_bytes),
         ("grpc.max_metadata_size", MAX_HEADER_BYTES),
         ("grpc.absolute_max_metadata_size", MAX_HEADER_BYTES),
-        ("grpc.max_concurrent_streams", MAX_STREAMS),
+        ("grpc.max_concurrent_streams", MAX_STREAMS // 2 + MAX_WAITING_CALLS),
         ("grpc.server.max_pending_requests", MAX_PENDING_CALLS),
         ("grpc.server.max_pending_requests_hard_limit", MAX_PENDING_CALLS),
         ("grpc.max_connection_age_ms", round(MAX_AGE_SECONDS * 1_000)),

@@ -99,6 +99,12 @@ class Context(Identity, Protocol):
         Otherwise the response will not be refused for lack of memory. Destructive reads need this guarantee.
         """
 
+    def wait_apart(self) -> None:
+        """Declares that the call waits for other calls from now on, and so must leave them room.
+
+        Raises Overloaded if too many calls wait already. A connection's first few are never refused.
+        """
+
 
 def remaining_ms(timeout_ms: int, deadline_ms: int) -> int | None:
     """Returns the time until the earlier of a request's two limits; None if both are 0, which means unset.
@@ -302,18 +308,21 @@ class CallerAccounts:
     `account_of` returns a caller's account: "" if it is trusted, UNKNOWN_CALLERS without valid credentials.
     """
 
-    def __init__(self, account_of: Callable[[Identity], str], open_calls: AccountBudget) -> None:
+    def __init__(
+        self, account_of: Callable[[Identity], str], open_calls: AccountBudget, waiting_calls: AccountBudget
+    ) -> None:
         self.account_of = account_of
         self._open_calls = open_calls
+        self._waiting_calls = waiting_calls
 
-    def open_call(self, caller: Identity, size: int) -> Callable[[], None]:
+    def open_call(self, caller: Identity, size: int, *, is_waiting: bool = False) -> Callable[[], None]:
         """Charges a call of `size` bytes, and returns the function that releases it. Raises Overloaded."""
-        account = self.account_of(caller)
+        account, budget = self.account_of(caller), self._waiting_calls if is_waiting else self._open_calls
         try:
-            self._open_calls.take(account, size)
+            budget.take(account, size)
         except Overloaded as error:
             raise Overloaded(error.message, **error.metadata, retry_after_ms=str(OVERLOAD_RETRY_MS)) from None
-        return partial(self._open_calls.charge, account, -size)
+        return partial(budget.charge, account, -size)
 
 
 class ServerOptions(NamedTuple):
@@ -394,6 +403,12 @@ def no_room() -> Overloaded:
     """Returns the error for a call or message that exceeds the memory budget."""
     reason = "this node has too many calls or large messages in flight"
     return Overloaded(reason, retry_after_ms=str(OVERLOAD_RETRY_MS))
+
+
+def too_many_waiting(remedy: str = "raise max_buffer_memory") -> Overloaded:
+    """Returns the error of `Context.wait_apart`."""
+    reason = f"too many calls are waiting at this node for loads, elements or events; {remedy}"
+    return Overloaded(reason, resource="waiting calls", retry_after_ms=str(OVERLOAD_RETRY_MS))
 
 
 def too_late(retry_ms: int) -> Overloaded:

@@ -44,7 +44,7 @@ def node_config(settings: Settings) -> NodeConfig:
         replication_timeout_ms=round(settings.replication_timeout_seconds * 1_000),
         forward_timeout_ms=round(settings.forward_timeout_seconds * 1_000),
         handoff_bytes_per_second=settings.handoff_rate,
-        max_lease_waiters=settings.max_in_flight // 2,
+        max_awaited_keys=settings.max_in_flight // 2,
         buffer_bytes=settings.buffer_bytes,
     )
 

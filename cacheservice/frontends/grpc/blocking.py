@@ -36,6 +36,7 @@ async def blocking_pop(
     if not request.wait_only and (request.options.idempotency_key or request.options.attempt.request_id):
         raise InvalidArgument.of("options", "without an idempotency_key or attempt if the pop waits", "one")
     response = driver_pb2.ListPopResponse(state=pb.CollectionState(outcome=pb.COLLECTION_OUTCOME_DONE))
+    context.wait_apart()
     with _waiting(gateway, caller, request, time_left_ms(context)) as waiter:
         while await waiter.next_key() is not None:
             if request.wait_only:

@@ -49,6 +49,8 @@ class CacheServicer(KeyServicer):
         lease = self._gateway.for_client(lease, client_of(context))
         if lease and not request.lease.query_id:
             lease = as_one_query(lease)
+        if lease and wait_ms:
+            context.wait_apart()
         results = await self._execute_batch(
             "keys",
             decode.keys_with_tickets(request),

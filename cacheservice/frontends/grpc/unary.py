@@ -109,7 +109,8 @@ class KeyServicer:
         read = decode.get(request)
         wait_ms = 0
         if read.lease:
-            wait_ms = decode.lease_wait_ms(request)
+            if wait_ms := decode.lease_wait_ms(request):
+                context.wait_apart()
             read.lease = self._gateway.for_client(read.lease, client_of(context))
         return execute_one(self._gateway, context, read, _ENCODE_GET, wait_ms)
 
@@ -121,7 +122,7 @@ class KeyServicer:
             request = decode.get_or_lease(request, gateway.origin_of)
         if gateway.has_permits:
             request.lease = gateway.for_client(request.lease, client_of(context))
-        results = gateway.get_or_lease(caller_of(gateway, context), request, time_left_ms(context))
+        results = gateway.get_or_lease(caller_of(gateway, context), request, time_left_ms(context), context)
         return _now_or_later(results, _ENCODE_GET_OR_LEASE)
 
     def Set(self, request: Any, context: Context) -> Any:

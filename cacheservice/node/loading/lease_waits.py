@@ -6,7 +6,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 
 from cacheservice.clock import Clock
-from cacheservice.errors import CacheServiceError
+from cacheservice.errors import CacheServiceError, Overloaded
 from cacheservice.keys import namespace_of
 from cacheservice.limits import THREAD_QUEUED_SECONDS
 from cacheservice.node.batches.response_size import fit_results
@@ -32,10 +32,12 @@ from cacheservice.node.operations import (
 from cacheservice.node.tasks import Tasks, resolve
 from cacheservice.node.unreachable import PeerUnreachable
 from cacheservice.telemetry.latency import LOAD, WaitingFor
-from cacheservice.util.futures import shield_quietly
 
 WAITER_BYTES = 8 * 1024
 """Approximate size of a wait, with its task and key."""
+MAX_WAITER_BYTES = 128 << 20
+WAITERS_PER_SLEEP = 1_000
+"""For every so many waiters, each checks LONGEST_SLEEP_MS later whether its caller has left."""
 FIRST_POLL_MS = 5
 MAX_POLL_MS = 250
 BACKOFF_FACTOR = 1.5
@@ -46,6 +48,7 @@ LONGEST_SLEEP_MS = 1_000
 MARGIN_MS = 50
 """Time that is reserved for sending the response, but at most a tenth of the caller's."""
 
+_Name = tuple[str, int, int, bool]
 _FOUND = (GetOutcome.HIT, GetOutcome.ABSENT)
 _WITHOUT_LEASE = (AwaitedLoad.NOT_CACHEABLE, AwaitedLoad.FAILED)
 
@@ -53,11 +56,14 @@ _WITHOUT_LEASE = (AwaitedLoad.NOT_CACHEABLE, AwaitedLoad.FAILED)
 class _Poll:
     """The polling of one key, shared by all callers on this node that have the same ticket."""
 
-    __slots__ = ("done", "latest", "reads")
+    __slots__ = ("account", "followers", "has_leader", "latest", "reads")
 
-    def __init__(self) -> None:
-        self.done: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
-        """The final result; None if it is for the polling caller alone, such as the lease."""
+    def __init__(self, account: str) -> None:
+        self.account = account
+        self.has_leader = False
+        """Whether one of the callers is sending the reads."""
+        self.followers: dict[asyncio.Future[Result | None], None] = {}
+        """The others, the oldest first. Each gets the final result, or None if it is to lead."""
         self.latest: Result | None = None
         self.reads = 0
         """Number of reads that have begun."""
@@ -78,7 +84,7 @@ class LeaseWaits:
         budgets: Budgets,
         transport: LoadingCalls,
         execute: Callable[[list[Get], int], Awaitable[list[Result]]],
-        max_lease_waiters: int,
+        max_awaited_keys: int,
         max_response_bytes: int,
     ) -> None:
         self.waiting = 0
@@ -89,8 +95,10 @@ class LeaseWaits:
         self._budgets = budgets
         self._max_response_bytes = max_response_bytes
         self._clock = clock
-        self._budget = budgets.add_held("lease waiters", max_lease_waiters * WAITER_BYTES)
-        self._polls: dict[tuple[str, int, int, bool], _Poll] = {}
+        self._budget = budgets.add_held("lease waiters", MAX_WAITER_BYTES)
+        self._poll_budget = budgets.add("awaited keys", max_awaited_keys * WAITER_BYTES)
+        """Each poll keeps sending reads, so there is room for far fewer of them than of waiters."""
+        self._polls: dict[_Name, _Poll] = {}
         self._polls_started = 0
         self._pauses: dict[int, list[asyncio.Event]] = {}
         """By the hash of a key, what ends the pauses of its polls."""
@@ -160,7 +168,9 @@ class LeaseWaits:
         the caller is waiting for. Returns None at once if the key's account has no room for a wait.
         """
         account = self._budgets.accounts.of(read.key)
-        if self._budget.room(account) < WAITER_BYTES:
+        try:
+            self._check_room(read, account)
+        except Overloaded:
             return None
         with self._counted(account):
             now = self._clock.now_ms()
@@ -177,18 +187,26 @@ class LeaseWaits:
         result: Result = first
         began, patience_ms = self._clock.now_ms(), 0.0
         deadline = began + _without_margin(call_deadline - began)
-        with self._counted(self._budgets.accounts.of(read.key)):
+        account = self._budgets.accounts.of(read.key)
+        self._check_room(_next_read(read, first, keeps_ticket=True), account)
+        with self._counted(account):
             while isinstance(result, GetResult) and result.is_awaited and not has_left():
                 now, failure = self._clock.now_ms(), result.load_failure
                 if now >= deadline or (failure and failure.is_backed_up and now >= began + patience_ms):
                     break
                 patience_ms = THREAD_QUEUED_SECONDS * 1_000
                 poll = _next_read(read, result, keeps_ticket=True)
-                until = min(deadline, now + LONGEST_SLEEP_MS)
+                sleeps = 1 if failure else 1 + self.waiting // WAITERS_PER_SLEEP
+                until = min(deadline, now + sleeps * LONGEST_SLEEP_MS)
                 result = await self._wait(poll, until, call_deadline) or result
         if isinstance(result, GetResult) and result.outcome in _FOUND and result.lease is None:
             return [GetResult(result.outcome, result.value, awaited_load=AwaitedLoad.VALUE)]
         return [result]
+
+    def _check_room(self, poll: Get, account: str) -> None:
+        self._budget.check(account, WAITER_BYTES)
+        if _name_of(poll) not in self._polls:
+            self._poll_budget.check(account, WAITER_BYTES)
 
     @contextmanager
     def _counted(self, account: str) -> Iterator[None]:
@@ -200,17 +218,35 @@ class LeaseWaits:
             self.waiting -= 1
 
     async def _wait(self, read: Get, deadline: int, call_deadline: int) -> Result | None:
-        latest = None
+        name = _name_of(read)
+        try:
+            return await self._lead_or_follow(name, read, deadline, call_deadline)
+        finally:
+            if (poll := self._polls.get(name)) is not None and not poll.has_leader:
+                self._pass_lead(name, poll)
+
+    async def _lead_or_follow(
+        self, name: _Name, read: Get, deadline: int, call_deadline: int
+    ) -> Result | None:
+        latest, first = None, self._polls.get(name)
+        # These may return a value that was removed before this caller came. A later poll has none such.
+        earlier_reads = 0 if first is None else first.reads
         while (left_ms := deadline - self._clock.now_ms()) > 0:
-            poll = self._polls.get(_name_of(read))
+            poll = self._polls.get(name)
             if poll is None:
-                return await self._poll(read, deadline, call_deadline)
-            earlier_reads = poll.reads  # These may return a value that was removed before this caller came.
+                poll = self._polls[name] = _Poll(self._budgets.accounts.of(read.key))
+                self._poll_budget.charge(poll.account, WAITER_BYTES)
+            if not poll.has_leader:
+                return await self._lead(name, read, deadline, call_deadline, poll)
+            woken: asyncio.Future[Result | None] = asyncio.get_running_loop().create_future()
+            poll.followers[woken] = None
             try:
                 async with asyncio.timeout(left_ms / 1_000):
-                    result = await shield_quietly(poll.done)
+                    result = await woken
             except TimeoutError:
                 return poll.latest
+            finally:
+                poll.followers.pop(woken, None)
             if isinstance(result, GetResult) and result.awaited_load in _WITHOUT_LEASE:
                 # Each caller that will load counts towards the load limit.
                 return await self._read(read, call_deadline)
@@ -219,21 +255,35 @@ class LeaseWaits:
                 latest = await self._read(read, call_deadline)
                 if not _goes_on(read, latest):
                     break
-            elif result is not None and poll.reads > earlier_reads:
+            elif result is not None and (poll is not first or poll.reads > earlier_reads):
                 return result
         return latest
 
-    async def _poll(self, read: Get, deadline: int, call_deadline: int) -> Result | None:
-        poll = self._polls[_name_of(read)] = _Poll()
-        shared = None
+    async def _lead(self, name: _Name, read: Get, deadline: int, call_deadline: int, poll: _Poll) -> Result:
+        poll.has_leader = True
         try:
             result = await self._until_loaded(read, deadline, call_deadline, poll)
-            if not (_goes_on(read, result) or (isinstance(result, GetResult) and result.lease)):
-                shared = result
-            return result
         finally:
-            del self._polls[_name_of(read)]
-            poll.done.set_result(shared)
+            poll.has_leader = False
+        if not (_goes_on(read, result) or (isinstance(result, GetResult) and result.lease)):
+            self._end(name, poll)
+            for woken in poll.followers:
+                if not woken.done():
+                    woken.set_result(result)
+        return result
+
+    def _pass_lead(self, name: _Name, poll: _Poll) -> None:
+        """Wakes only the newest follower. Waking all whenever one gives up would take quadratic time."""
+        while poll.followers:
+            woken, _ = poll.followers.popitem()
+            if not woken.done():
+                woken.set_result(None)
+                return
+        self._end(name, poll)
+
+    def _end(self, name: _Name, poll: _Poll) -> None:
+        del self._polls[name]
+        self._poll_budget.charge(poll.account, -WAITER_BYTES)
 
     async def _until_loaded(self, read: Get, deadline: int, call_deadline: int, poll: _Poll) -> Result:
         # Jitter: under a load limit, only one of several simultaneous polls would get a lease.
@@ -323,7 +373,7 @@ def _pause_after(result: Result | None, usual_ms: float) -> float:
     return float(failure.retry_after_ms) if failure and failure.retry_after_ms > MAX_POLL_MS else usual_ms
 
 
-def _name_of(read: Get) -> tuple[str, int, int, bool]:
+def _name_of(read: Get) -> _Name:
     return read.key, read.ticket, read.lease % (1 << CLIENT_SHIFT), read.in_loader
 
 

@@ -6,7 +6,7 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.errors import DeadlineExceeded, LoadFailed, OriginBusy, format_key
 from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.loading.interfaces import RequestRunner
+from cacheservice.node.loading.interfaces import RequestRunner, WaitingCall
 from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.node.operations import ErrorKind, Get, GetOutcome, GetResult, Lease, Release, Result
 
@@ -35,7 +35,9 @@ class LoadingRead:
         read: Get,
         first: MaybeDeferred[list[Result]],
         timeout_ms: int,
+        call: WaitingCall | None = None,
     ) -> None:
+        self._call = call
         self._requests = requests
         self._waits = waits
         self._read = read
@@ -66,6 +68,8 @@ class LoadingRead:
         elif not isinstance(result, GetResult) or is_final(result):
             self.future.set_result(results)
         elif result.is_awaited and not self._has_waited:
+            if self._call is not None:
+                self._call.wait_apart()
             waiting = self._waits.wait_to_end(self._read, result, self._deadline, self.future.done)
             step = self._requests.spawn(waiting)
             self._step, self._has_waited = step, True

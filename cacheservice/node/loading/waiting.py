@@ -8,7 +8,7 @@ from typing import Any
 
 from cacheservice.clock import Clock
 from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.loading.interfaces import CurrentTerm, LoadingCalls, RequestRunner
+from cacheservice.node.loading.interfaces import CurrentTerm, LoadingCalls, RequestRunner, WaitingCall
 from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.node.loading.lending import Lending
 from cacheservice.node.loading.loading import Loading
@@ -34,7 +34,7 @@ class Waiting:
         execute: Callable[[list[Get], int], Awaitable[list[Result]]],
         misses_of: Callable[[Sequence[Operation]], list[tuple[Get, bool]]],
         lender_timeout_ms: int,
-        max_waiters: int,
+        max_awaited_keys: int,
         max_response_bytes: int,
     ) -> None:
         """`commit` adopts a term that another node is in, and `execute` sends reads to their primaries.
@@ -44,7 +44,7 @@ class Waiting:
         leases = loading._leases  # The two halves share them, and nobody outside this package does.
         self._clock = clock
         self._waits = LeaseWaits(
-            node_id, leases, clock, budgets, transport, execute, max_waiters, max_response_bytes
+            node_id, leases, clock, budgets, transport, execute, max_awaited_keys, max_response_bytes
         )
         self._lending = Lending(
             node_id, leases, clock, transport, ownership, commit, misses_of, lender_timeout_ms
@@ -59,12 +59,17 @@ class Waiting:
         return self._waits.wait_for_loads(reads, pending, wait_ms, timeout_ms)
 
     def get_or_lease(
-        self, requests: RequestRunner, read: Get, first: MaybeDeferred[list[Result]], timeout_ms: int
+        self,
+        requests: RequestRunner,
+        read: Get,
+        first: MaybeDeferred[list[Result]],
+        timeout_ms: int,
+        call: WaitingCall | None = None,
     ) -> MaybeDeferred[list[Result]]:
         """Continues after a read's `first` attempt until its result is a value, a lease or an error."""
         if not isinstance(first, Deferred) and is_final(first[0]):
             return first
-        return Deferred(LoadingRead(requests, self._waits, self._clock, read, first, timeout_ms).future)
+        return Deferred(LoadingRead(requests, self._waits, self._clock, read, first, timeout_ms, call).future)
 
     def borrow_for(self, operations: Sequence[Operation], until: int) -> Coroutine[Any, Any, None]:
         """Waits until this node has the permits that the operations need, or knows that it will get none.

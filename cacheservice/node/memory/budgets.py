@@ -13,11 +13,13 @@ An application may hold three quarters of the room that the others leave. Held s
 them a call gets RESOURCE_EXHAUSTED, unless the table says otherwise:
 
     open calls               about 6,000, or 3,000 beside many long Redis pipelines
-    watchers, subscribers    1,000 and 10,000
+    waiting calls            as many again: those that wait for loads, elements or events
     pop waiters              64 MiB
     watch events             32 MiB; the oldest become a gap
     topic messages           64 MiB, or 8 times max_value_bytes if that is more; the oldest become a gap
-    lease waiters            half of max_in_flight; a plain read is answered without waiting
+    watchers, subscribers    1,000 and 10,000
+    lease waiters            128 MiB; a plain read is answered without waiting
+    awaited keys             half of max_in_flight; likewise
     near caches' writes      half of max_in_flight, which their namespaces share as applications do
     near caches              64 MiB; a further one keeps no copies
     holders of keys          64 MiB; the oldest copies are recalled

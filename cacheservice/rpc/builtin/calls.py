@@ -38,6 +38,7 @@ from cacheservice.rpc.http2.receiver import End, Receiver
 from cacheservice.rpc.server import (
     OVERLOAD_RETRY_MS,
     Aborted,
+    CallerAccounts,
     Method,
     PendingResponse,
     ServerOptions,
@@ -47,6 +48,7 @@ from cacheservice.rpc.server import (
     no_room,
     response_too_large,
     too_late,
+    too_many_waiting,
 )
 from cacheservice.rpc.timing import QueueDelayEstimator
 from cacheservice.rpc.traces import CALLER_SPAN
@@ -121,6 +123,8 @@ class ServedCall:
         self._task: asyncio.Task[None] | None = None
         self._pending: PendingResponse | None = None
         """The servicer's response, while it is pending."""
+        self._is_response_due = False
+        """Whether `_pending` is done, and is built once the caller has read earlier responses."""
         self._metadata: Metadata = ()
         """The trailing metadata, which is sent with the status."""
         self._compresses = False
@@ -191,6 +195,18 @@ class ServedCall:
             raise no_room()
         self._is_response_reserved = True
 
+    def wait_apart(self) -> None:
+        if not (self._is_open and self._connection.budget.has_many_calls) or self.stream.waiting_bytes:
+            return
+        stream, accounts = self.stream, self._owner.accounts
+        if accounts is not None:
+            release = accounts.open_call(stream, stream.call_bytes, is_waiting=True)
+            if stream.on_end is not None:
+                stream.on_end()
+            stream.on_end = release
+        if not stream.wait_apart():
+            raise too_many_waiting()
+
     def time_remaining(self) -> float | None:
         """Seconds until the deadline; None if the caller set none."""
         if self.deadline is None:
@@ -260,7 +276,9 @@ class ServedCall:
 
     @property
     def connection(self) -> object:
-        return self._connection.budget
+        """Beside a crowd of waiting calls, each method has a queue, so that the one they wait for passes."""
+        budget = self._connection.budget
+        return (budget, self.method.handler) if self._connection.is_crowded else budget
 
     @property
     def is_light(self) -> bool:
@@ -294,7 +312,12 @@ class ServedCall:
 
     def _begin_method(self) -> None:
         if self.method.response_streaming:
-            self._start(tasks.stream(self, None))
+            try:
+                self.wait_apart()
+            except CacheServiceError as error:
+                self.fail(error)
+            else:
+                self._start(tasks.stream(self, None))
         elif self._connection.budget.may_respond():
             self.execute()
         else:
@@ -307,7 +330,8 @@ class ServedCall:
 
     def start_shedding(self, wait: float, timeout: float) -> None:
         # New calls are compared by their full timeout, and have waited as long as this one.
-        self.stream.start_shedding(timeout + self.seconds_since_arrival(), overloaded(wait), wait)
+        if not self._connection.is_crowded:
+            self.stream.start_shedding(timeout + self.seconds_since_arrival(), overloaded(wait), wait)
 
     def stop_shedding(self) -> None:
         self.stream.start_shedding(0.0, b"")
@@ -346,6 +370,8 @@ class ServedCall:
 
     def writable(self) -> None:
         self._notify_progress()
+        if self._is_response_due:
+            self._completed(None)
 
     def execute(self) -> None:
         """Runs the servicer's method for a unary call, and responds without a task if possible."""
@@ -375,6 +401,13 @@ class ServedCall:
     def _completed(self, _: object) -> None:
         pending = self._pending
         assert pending is not None
+        # Thousands of waiting calls get the same value at once, and each response is a copy of it.
+        stream = self._stream
+        self._is_response_due = (
+            stream is not None and stream.waiting_bytes > 0 and self._is_open and not stream.may_respond()
+        )
+        if self._is_response_due:
+            return
         self._pending = None
         try:
             self.respond(pending.finish())
@@ -464,7 +497,9 @@ class ServedCall:
         self._is_open = False
         self.requests.clear()
         self._large = None
-        if self._pending is not None:
+        if self._is_response_due:
+            self._completed(None)
+        elif self._pending is not None:
             self._pending.future.cancel()
         if self.deadline is not None:
             self.deadline += RESPONSE_GRACE_SECONDS
@@ -506,7 +541,8 @@ def _soon(call: Callable[[], None]) -> None:
 class Methods:
     """Starts, queues and times out the calls of all methods that are not pipelined."""
 
-    def __init__(self) -> None:
+    def __init__(self, accounts: CallerAccounts | None = None) -> None:
+        self.accounts = accounts
         self._queue = FairQueue(monotonic, _soon)
         self._arrivals: QueueDelayEstimator = QueueDelayEstimator()
         self.handlers: dict[str, Handler] = {}

@@ -37,7 +37,7 @@ class BuiltinServer:
         pool: ConnectionPool | None = None,
     ) -> None:
         self._priority_paths = tuple(f"/{service}/" for service in options.priority_services)
-        self._methods = Methods()
+        self._methods = Methods(options.accounts)
         self._pipelines = Pipelines()
         tls = limit = None
         if options.certificates is not None:

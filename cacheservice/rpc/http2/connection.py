@@ -109,6 +109,8 @@ class Stream:
         self.kept = 0
         """The part of `_held` that is charged for complete requests in flight."""
         self.call_bytes = 0  # See ConnectionBudget.open_call.
+        self.waiting_bytes = 0
+        """What `call_bytes` was, once the call waits for other calls; see `wait_apart`."""
         self.on_end: Callable[[], None] | None = None
         """Called once when the stream ends for any reason."""
         self._is_waiting = False
@@ -207,6 +209,15 @@ class Stream:
                     raise NoRoom
                 self._held += more
                 self.budget.hold(more)
+
+    def wait_apart(self) -> bool:
+        """Takes a server's call out of the limits on calls and streams. Returns False if there is no room."""
+        if not self.budget.shared_budget.hold_waiting(self.call_bytes):
+            return False
+        self.budget.close_call(self.call_bytes)
+        self.waiting_bytes, self.call_bytes = self.call_bytes, 0
+        self._connection._count_waiting(1)
+        return True
 
     def release(self, size: int) -> None:
         if size >= KEPT_BYTES and not self.has_ended:
@@ -572,6 +583,10 @@ class Stream:
         budget.free(self._held)
         budget.close_call(self.call_bytes)
         budget.forget(self)
+        if self.waiting_bytes:
+            budget.shared_budget.free_waiting(self.waiting_bytes)
+            self.waiting_bytes = 0
+            self._connection._count_waiting(-1)
         if self.on_end is not None:
             self.on_end()
         self._unsent_bytes = self._held = self.kept = self.call_bytes = 0
@@ -738,7 +753,11 @@ def _end(connection: Connection, stream: Stream, *, is_scarce: bool) -> None:
 CONNECTION_WINDOW_BYTES = 4 * WINDOW_BYTES
 """Flow-control window of the connection: bytes that the peer may send on all streams before an update."""
 MAX_STREAMS: Final = 1_000
-"""Maximum number of streams that the peer may have open at a time."""
+"""Maximum number of streams that the peer may have open at a time, beside calls that wait for other calls.
+
+A client queues its further calls. So the limit follows the waiting ones, in steps of STREAMS_STEP.
+"""
+STREAMS_STEP: Final = 250
 MAX_HEADER_BYTES: Final = 16_384
 """Maximum size of a call's headers, as RFC 9113 counts them; a call with more is refused."""
 
@@ -824,6 +843,10 @@ class Connection(FrameReader):
         self._initial_window = frames.INITIAL_WINDOW
         self._max_streams = frames.MAX_WINDOW
         """Maximum number of streams that the peer accepts at a time."""
+        self._waiting_calls = 0
+        self._announced_streams = MAX_STREAMS
+        self._accepted_streams = MAX_STREAMS
+        """The highest announced limit. The peer may have opened streams before it saw a lower one."""
         self._received = 0
         self._update_bytes = CONNECTION_WINDOW_BYTES // 4
         """Received bytes after which the connection's window is extended."""
@@ -862,6 +885,20 @@ class Connection(FrameReader):
         preface = frames.PREFACE if self._accept is None else b""
         window = frames.window_update(0, CONNECTION_WINDOW_BYTES - frames.INITIAL_WINDOW)
         self.write(preface + frames.settings(values) + window)
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether many of a server's calls wait for other calls."""
+        return self._waiting_calls >= STREAMS_STEP
+
+    def _count_waiting(self, more: int) -> None:
+        self._waiting_calls += more
+        limit = MAX_STREAMS + self._waiting_calls
+        is_due = not self._announced_streams - STREAMS_STEP < limit < self._announced_streams + STREAMS_STEP
+        if is_due and not self.is_going_away:
+            self._announced_streams = limit
+            self._accepted_streams = max(self._accepted_streams, limit)
+            self.write(frames.settings({Setting.MAX_CONCURRENT_STREAMS: limit}))
 
     @property
     def accepts_streams(self) -> bool:
@@ -1128,7 +1165,7 @@ class Connection(FrameReader):
         if stream_id % 2 == 0:
             raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "a client's stream id must be odd")
         self._last_remote_id = stream_id
-        has_room = len(self._streams) < MAX_STREAMS and self.budget.unsent <= MAX_UNSENT_BYTES
+        has_room = len(self._streams) < self._accepted_streams and self.budget.unsent <= MAX_UNSENT_BYTES
         if self.is_going_away or not has_room:
             self.write(frames.reset(stream_id, ErrorCode.REFUSED_STREAM))
             return

@@ -102,6 +102,11 @@ class MemoryBudget:
         It includes the parsed commands of long pipelines on the Redis port.
         It is not part of `used`, so that large messages and small calls cannot lock each other out.
         """
+        self.waiting_bytes = 0
+        """The part of `used` for calls that wait for other calls, up to `max_call_bytes`.
+
+        They are not in `call_bytes`, or they could lock out the calls that they wait for.
+        """
         self.shares: dict[str, CallerShare] = {}
         """Memory use by application. Half the limit is guaranteed to the applications in equal parts."""
         self.step_queue = StepQueue(soon)
@@ -137,6 +142,18 @@ class MemoryBudget:
         if self._waiting and not self._is_woken:
             self._is_woken = True
             self.soon(self._resume_waiting)
+
+    def hold_waiting(self, size: int) -> bool:
+        """Charges a call that begins to wait for other calls. Returns False if there is no room."""
+        if self.refusal and self.waiting_bytes + size > self.max_call_bytes:
+            return False
+        self.waiting_bytes += size
+        self.used += size
+        return True
+
+    def free_waiting(self, size: int) -> None:
+        self.waiting_bytes -= size
+        self.free(size)
 
     def wait(self, budget: ConnectionBudget) -> None:
         self._waiting[budget] = None

@@ -20,7 +20,9 @@ def rpc_servers(
     # Without an access file there is one account, and the builtin server's `budget` already limits its calls.
     if access.has_rules or settings.transport == "grpcio":
         open_calls = access.budgets.add("open calls", budget.limit // 2)
-        options = options._replace(accounts=CallerAccounts(access.account_of_call, open_calls))
+        waiting_calls = access.budgets.add("waiting calls", budget.limit // 2)
+        accounts = CallerAccounts(access.account_of_call, open_calls, waiting_calls)
+        options = options._replace(accounts=accounts)
     plaintext = ServerOptions(
         options.max_message_bytes, accounts=options.accounts, scheduler=options.scheduler
     )

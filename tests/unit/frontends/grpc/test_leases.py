@@ -14,6 +14,7 @@ from cacheservice.driver.v1.driver_pb2 import SetMembersRequest
 from cacheservice.errors import CacheServiceError, InvalidArgument
 from cacheservice.explain.key import describe_key
 from cacheservice.explain.namespaces import CAUSES
+from cacheservice.node.loading import lease_waits
 from cacheservice.ring import Ring, RingMember
 from cacheservice.server.config import NamespaceSettings
 from cacheservice.v1 import cache_pb2 as pb
@@ -387,7 +388,8 @@ async def test_settings_for_all_and_for_a_namespace(start_node: StartNode) -> No
             await asyncio.sleep(0.001)
 
 
-async def test_waiters_do_not_count_as_in_flight_and_are_bounded(start_node: StartNode) -> None:
+async def test_waiters_do_not_count_as_in_flight_and_are_bounded(start_node, monkeypatch) -> None:
+    monkeypatch.setattr(lease_waits, "MAX_WAITER_BYTES", 2 * lease_waits.WAITER_BYTES)
     cache = cache_stub(await start_node(max_in_flight=4))
     token = (await leased(cache)).lease_token
     reads = [asyncio.create_task(leased(cache, wait=WAIT)) for _ in range(4)]

@@ -99,13 +99,17 @@ async def test_the_lease_of_a_caller_that_has_left_is_released(cluster: Cluster,
     await take(cluster, timeout_ms=1_000)
 
 
-async def test_waiters_are_limited_and_one_that_has_left_makes_room() -> None:
-    cluster = await Cluster(max_lease_waiters=1).start()
+async def test_awaited_keys_are_limited_and_callers_that_have_left_make_room() -> None:
+    cluster = await Cluster(max_awaited_keys=1).start()
     await take(cluster)
-    waiting = begin(cluster, "n2")
-    with pytest.raises(Overloaded):
-        await begin(cluster, "n2")
+    await take(cluster, key=OTHERS[0])
+    waiting = asyncio.gather(*[begin(cluster, "n2") for _ in range(3)])
+    with pytest.raises(Overloaded, match="awaited keys"):
+        await begin(cluster, "n2", OTHERS[0])
+    assert cluster.nodes["n2"].waiting.callers == 3
     waiting.cancel()
+    await asyncio.wait([waiting])
+    assert isinstance(waiting.exception(), asyncio.CancelledError)
     await cluster.until(lambda: not cluster.nodes["n2"].waiting.callers, seconds=1.1)
 
 
