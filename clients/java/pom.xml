@@ -19,7 +19,7 @@
     <junit.version>6.1.3</junit.version>
     <maven.compiler.release>25</maven.compiler.release>
     <!-- The files that `make java` checks. Add each new one; `mvn spotless:apply` formats them. -->
-    <linted.files>**/reads/*.java,**/store/*.java,**/Uncached*.java,**/ReadTime.java,**/JdbcTest.java,**/JpaTest.java,**/Servers.java,**/SuspendingTest.java,**/ValueGraph.java,**/ObjectFields.java,**/UnstoredFields.java,**/Members.java,**/Wrappers.java,**/StaticFields.java,**/Constants.java,**/States.java,**/OtherInterceptors.java,**/Kotlin*.java,**/PinnedCache.java,**/FaithfulHitsTest.java,**/TenantOfCallTest.java</linted.files>
+    <linted.files>**/reads/*.java,**/store/*.java,**/Uncached*.java,**/ReadTime.java,**/JdbcTest.java,**/JpaTest.java,**/Servers.java,**/SuspendingTest.java,**/ValueGraph.java,**/ObjectFields.java,**/UnstoredFields.java,**/Members.java,**/Wrappers.java,**/StaticFields.java,**/Constants.java,**/States.java,**/OtherInterceptors.java,**/Kotlin*.java,**/PinnedCache.java,**/FaithfulHitsTest.java,**/TenantOfCallTest.java,**/Removals.java,**/Invalidations.java,**/Evictions.java</linted.files>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
   </properties>

@@ -19,7 +19,7 @@ import java.util.function.*;
  *
  * <p>Calls fail with a {@link CacheServiceException}. Reads and waits also end when the thread is interrupted, or at
  * the deadline of the caller's gRPC context. A write cannot be cancelled, and ends only when it can no longer be
- * executed, so that it never undoes a later one. Futures are completed in the client's own threads, which may block.
+ * executed, so that it never undoes a later one. Futures are completed in the client's virtual threads, which may block.
  */
 public final class CacheClient implements AutoCloseable {
   final StoredClient stored;
@@ -377,6 +377,9 @@ public final class CacheClient implements AutoCloseable {
   /** False while no node responds. Reads then fail at once, and loads run without waiting for the cache. */
   public boolean isAvailable() { return stored.isAvailable(); }
 
+  /** The queue in which an integration leaves the removals that have failed. All views have the same. */
+  public Removals removals() { return stored.removals; }
+
   /** Lets an integration report a call that has left nothing in the cache. Pass the key as it is stored, if it has a tenant. */
   public void countUncached(String key, Uncached reason) { stored.uncached.add(key, reason); }
 
@@ -395,7 +398,7 @@ public final class CacheClient implements AutoCloseable {
     throw new IllegalStateException("stubs know no tenants: create them on withoutTenants().channel(), and give them keys from scope().key(key)");
   }
 
-  /** Releases the leases that are still held, for at most the timeout. Calls in progress fail. */
+  /** Makes a last attempt at the {@link #removals}, and releases the leases that are still held. Calls in progress fail. */
   @Override public void close() { stored.close(); }
 
   private static <T> CompletableFuture<T> written(Scope scope, CompletableFuture<T> write) {

@@ -167,9 +167,7 @@ public final class Claim<T> implements AutoCloseable {
     return awaited(tell(CacheServiceGrpc.getSetMethod(), request, response -> {
       if (response.getOutcome() != SetOutcome.SET_OUTCOME_STORED) count(value, hasAge ? Uncached.OLD_READS : Uncached.LOST_LEASE);
       else if (!request.getValue().equals(Reservation.PLACEHOLDER)) client.uncached.stored(caller.key);
-      // A node that knows no ages has kept the lease.
-      boolean isKept = hasAge && response.getReason() == NotStoredReason.NOT_STORED_REASON_LEASE_UNKNOWN;
-      return isKept ? release(unstored(Uncached.OLD_READS)) : completedFuture(released.complete(null));
+      return completedFuture(released.complete(null));
     }, error -> {
       Log.warn("refused", Log.quoted(caller.key) + " is not cached: " + error.getMessage());
       count(value, Uncached.UNSTORABLE);

@@ -165,7 +165,7 @@ public final class KeyTemplate {
     throw new IllegalArgumentException(value.getClass().getName() + " has no stable spelling in a key; pass its fields");
   }
 
-  /** Before Java 19, {@code Double.toString} does not always find the shortest digits. */
+  /** {@code Double.toString} writes at least two digits, and so is not always the shortest. */
   private static String spelled(double number) {
     if (Double.isNaN(number)) return "nan";
     if (Math.copySign(1, number) < 0) return "-" + spelled(-number);

@@ -3,6 +3,7 @@ package cacheservice;
 import java.util.Collection;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.logging.Level;
 import java.util.logging.Logger;
 import java.util.regex.Pattern;
 
@@ -16,9 +17,13 @@ public final class Log {
   private Log() {}
 
   /** Logs at most once a minute for each topic. */
-  static void warn(String topic, String message) {
+  static void warn(String topic, String message) { log(Level.WARNING, topic, message); }
+
+  static void error(String topic, String message) { log(Level.SEVERE, topic, message); }
+
+  private static void log(Level level, String topic, String message) {
     Long minute = System.nanoTime() / 60_000_000_000L;
-    if (!minute.equals(MINUTES.put(topic, minute))) LOGGER.warning(printable(message));
+    if (!minute.equals(MINUTES.put(topic, minute))) LOGGER.log(level, printable(message));
   }
 
   /** Questions the prefixes of an option that look like patterns. They stay valid, since a key may contain an asterisk. */

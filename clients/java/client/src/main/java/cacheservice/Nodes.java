@@ -37,8 +37,8 @@ final class Nodes {
   final PrimaryRouter router;
   final Holder holder;
   final OwnWrites ownWrites;
-  /** Runs all callbacks, since the application's may block. */
-  final ThreadPoolExecutor executor;
+  /** Gives each callback a virtual thread, since the application's may block. */
+  final Executor executor;
   private final ScheduledThreadPoolExecutor timer;
   private final List<ManagedChannel> seeds;
   private final Set<CompletableFuture<?>> pending = ConcurrentHashMap.newKeySet();
@@ -50,15 +50,14 @@ final class Nodes {
   Nodes(List<String> addresses, ChannelCredentials credentials, String serverName, Metadata headers, long timeout, NearCache nearCache) {
     this.timeout = timeout;
     var classLoader = Thread.currentThread().getContextClassLoader();
-    ThreadFactory threads = task -> {
-      var thread = new Thread(null, task, "cacheservice-client", 0, false);
-      thread.setDaemon(true);
-      thread.setContextClassLoader(classLoader);
-      return thread;
-    };
-    timer = new ScheduledThreadPoolExecutor(1, threads, new ThreadPoolExecutor.DiscardPolicy());
+    timer = new ScheduledThreadPoolExecutor(1, Thread.ofPlatform().name("cacheservice-client").daemon().factory(), new ThreadPoolExecutor.DiscardPolicy());
     timer.setRemoveOnCancelPolicy(true);
-    executor = new Workers(threads, timer);
+    var threads = Thread.ofVirtual().name("cacheservice-client").inheritInheritableThreadLocals(false).factory();
+    executor = task -> {
+      var thread = threads.newThread(task);
+      thread.setContextClassLoader(classLoader);
+      thread.start();
+    };
     Function<String, ManagedChannelBuilder<?>> builder = target -> {
       var channel = Grpc.newChannelBuilder(target, credentials);
       if (serverName != null) channel.overrideAuthority(serverName);
@@ -122,6 +121,13 @@ final class Nodes {
     Runnable guarded = () -> { if (!future.isDone()) task.run(); };
     var scheduled = timer.schedule(() -> executor.execute(guarded), delay, NANOSECONDS);
     future.whenComplete((result, error) -> scheduled.cancel(false));
+  }
+
+  /** Blocks one of the client's own threads. Returns false as soon as the client is closed. */
+  boolean sleep(long delay) {
+    var woken = this.<Boolean>newFuture();
+    unlessDone(woken, delay, () -> woken.complete(true));
+    return woken.exceptionally(_ -> false).join();
   }
 
   /** The timer's thread is woken for each task that comes first in its queue. So one that is never cancelled stays ahead of them. */
@@ -335,6 +341,5 @@ final class Nodes {
     router.close();
     seeds.forEach(ManagedChannel::shutdownNow);
     timer.shutdownNow();
-    executor.shutdown();
   }
 }

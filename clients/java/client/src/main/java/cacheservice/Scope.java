@@ -21,7 +21,7 @@ public final class Scope {
   public static final Scope PLAIN = new Scope(null, null);
   public static final int MAX_TENANT_BYTES = 128;
   /** In a prefix, it precedes a filter on the rest of the key. */
-  static final String FILTER = Character.toString(0x10FF00) + "\0";
+  private static final String FILTER = Character.toString(0x10FF00) + "\0";
   private static final String MARK = "@t=";
   private static final String SHAPES = "{\"shapes\":[[[[\"segment\"],[],\":%s:\"],[[\"text\"],[],\"\"]],[[[\"segment\"],[],\"%<s\"]]]}";
   private static final HexFormat HEX = HexFormat.of().withUpperCase();

@@ -13,14 +13,12 @@ import java.util.concurrent.*;
 
 /** What the views of one {@link CacheClient} share: its state, and its calls on keys and tags as they are stored. */
 final class StoredClient {
-  /** From this version of their protocol on, nodes know the filter in a prefix. */
-  private static final int FILTER_PROTOCOL = 16;
-
   final Nodes nodes;
   final NearReads near;
   final LocalLoads localLoads;
   final LateLoads lateLoads = new LateLoads();
   final UncachedCalls uncached;
+  final Removals removals = new Removals(this);
   final Set<Claim<?>> leases = ConcurrentHashMap.newKeySet();
   final long maxWait;
   final int compressAbove;
@@ -187,11 +185,7 @@ final class StoredClient {
 
   CompletableFuture<Long> invalidatePattern(String pattern) {
     var request = InvalidatePrefixRequest.newBuilder().setPrefix(Nodes.checked(pattern)).build();
-    var sent = !pattern.contains(Scope.FILTER) ? invalidate(getInvalidatePrefixMethod(), request) : topology().thenCompose(topology -> {
-      requireFilters(topology);
-      return invalidate(getInvalidatePrefixMethod(), request);
-    });
-    return sent.thenApply(InvalidatePrefixResponse::getRemoved);
+    return invalidate(getInvalidatePrefixMethod(), request).thenApply(InvalidatePrefixResponse::getRemoved);
   }
 
   private <Q, R> CompletableFuture<R> invalidate(MethodDescriptor<Q, R> method, Q request) {
@@ -206,25 +200,17 @@ final class StoredClient {
         .thenApply(DescribeResponse::getTopology);
   }
 
-  /** An older node would take the filter for a part of the prefix, and remove nothing. */
-  static void requireFilters(Topology topology) {
-    for (var member : topology.getMembersList()) {
-      boolean isGone = member.getState() == MemberState.MEMBER_STATE_DEAD || member.getState() == MemberState.MEMBER_STATE_LEFT;
-      if (isGone || member.getProtocol() == 0 || member.getProtocol() >= FILTER_PROTOCOL) continue;
-      throw new FailedPrecondition("the node " + member.getNodeId() + " is too old to remove a tenant's keys in several namespaces; upgrade it");
-    }
-  }
-
   boolean isAvailable() { return !nodes.isDown(); }
 
   void close() {
+    removals.close();
     endsOfMetrics.forEach(Runnable::run);
     var copiesReleased = nodes.holder.close();
     nodes.unlessDone(copiesReleased, Math.min(nodes.timeout, SECOND / 2), () -> copiesReleased.complete(null));
     leases.forEach(Claim::abandon);
     var released = CompletableFuture.allOf(leases.stream().map(claim -> claim.released).toArray(CompletableFuture[]::new));
     nodes.unlessDone(released, nodes.timeout, () -> released.complete(null));
-    if (isAvailable() && !nodes.executor.isShutdown()) CompletableFuture.allOf(released, copiesReleased).join();
+    if (isAvailable() && !nodes.isClosed()) CompletableFuture.allOf(released, copiesReleased).join();
     nodes.close();
   }
 

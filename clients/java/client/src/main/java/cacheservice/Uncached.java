@@ -12,8 +12,7 @@ public enum Uncached {
           + " cacheservice.jdbc.read-only-functions"),
   /** Its transaction or session had begun to read before the key last changed. */
   OLD_READS(
-      "call the cached method before other queries, use READ COMMITTED, or keep sessions short;"
-          + " upgrade nodes that are older than this client"),
+      "call the cached method before other queries, use READ COMMITTED, or keep sessions short"),
   /** The client has tenants, and the call had none. */
   NO_TENANT("set the tenant before the call, or declare the keys as shared"),
   /** Its key also matches another template. */

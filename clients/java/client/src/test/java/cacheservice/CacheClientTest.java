@@ -16,7 +16,6 @@ import java.sql.SQLException;
 import java.time.Duration;
 import java.util.*;
 import java.util.concurrent.*;
-import java.util.concurrent.locks.LockSupport;
 import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import java.util.stream.IntStream;
@@ -210,20 +209,6 @@ class CacheClientTest {
       for (var each : waiting) assertEquals("shared", each.get().getValue().toStringUtf8());
     } finally {
       channel.shutdownNow();
-    }
-  }
-
-  @Test void wakingThousandsOfCallersStartsFewThreads() {
-    try (var lonely = CacheClient.builder("127.0.0.1:1").build()) {
-      var holder = lonely.claim(key, TEXT.lease(Duration.ofHours(1)));
-      while (lonely.isAvailable()) Thread.onSpinWait();
-      var lock = new Object();
-      var waiting = IntStream.range(0, 3_000).mapToObj(i -> lonely.claimAsync(key, TEXT).thenRun(() -> {
-        synchronized (lock) { LockSupport.parkNanos(200_000); } // As a callback that writes to a log.
-      })).toList();
-      holder.fill("shared");
-      waiting.forEach(CompletableFuture::join);
-      assertTrue(lonely.stored.nodes.executor.getLargestPoolSize() < 300, "threads: " + lonely.stored.nodes.executor.getLargestPoolSize());
     }
   }
 

@@ -3,11 +3,7 @@ package cacheservice;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 import static org.junit.jupiter.api.Assertions.*;
 
-import cacheservice.CacheServiceException.FailedPrecondition;
 import cacheservice.CacheServiceException.InvalidArgument;
-import cacheservice.v1.Member;
-import cacheservice.v1.MemberState;
-import cacheservice.v1.Topology;
 import com.google.gson.JsonElement;
 import io.grpc.Context;
 import java.time.DayOfWeek;
@@ -139,10 +135,4 @@ class TenantsTest {
   }
 
   @Test void stubsGetNoChannelThatWouldMixTenants() { assertThrows(IllegalStateException.class, PLAIN.forTenant("acme")::channel); }
-
-  @Test void aNodeWithoutFiltersIsRefusedUnlessItIsGone() {
-    var old = Member.newBuilder().setNodeId("n1").setProtocol(15).setState(MemberState.MEMBER_STATE_ALIVE);
-    assertThrows(FailedPrecondition.class, () -> StoredClient.requireFilters(Topology.newBuilder().addMembers(old).build()));
-    assertDoesNotThrow(() -> StoredClient.requireFilters(Topology.newBuilder().addMembers(old.setState(MemberState.MEMBER_STATE_LEFT)).build()));
-  }
 }

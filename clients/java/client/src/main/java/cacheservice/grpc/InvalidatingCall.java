@@ -3,7 +3,8 @@ package cacheservice.grpc;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import cacheservice.CacheServiceException.InvalidArgument;
-import cacheservice.grpc.Invalidations.Name;
+import cacheservice.Removals.Kind;
+import cacheservice.Removals.Name;
 import cacheservice.grpc.Invalidations.Result;
 import com.google.protobuf.Message;
 import io.grpc.*;
@@ -25,8 +26,8 @@ final class InvalidatingCall<Q, R> extends HeldCall<Q, R> {
   @Override void serve(Message fields) {
     try {
       var scope = owner.scopeOf(headers);
-      policy.keysRemovedBy(fields).forEach(key -> names.add(new Name(scope.key(key), false)));
-      policy.tagsOf(fields).forEach(tag -> names.add(new Name(scope.tag(tag), true)));
+      policy.keysRemovedBy(fields).forEach(key -> names.add(new Name(Kind.KEY, scope.key(key))));
+      policy.tagsOf(fields).forEach(tag -> names.add(new Name(Kind.TAG, scope.tag(tag))));
     } catch (InvalidArgument error) {
       hasEnded.set(true);
       var why = "the call's cached responses cannot be invalidated: " + error.getMessage();

@@ -43,6 +43,7 @@ public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCl
   /** By gRPC's name, such as shop.Catalog/GetProduct. */
   final Map<String, MethodPolicy> methods;
   private final CacheClient view;
+  private final Runnable endOfMetrics;
   private final Metadata.Key<String> tenantHeader;
 
   /** @param files those that define the server's services, such as {@code ShopProto.getDescriptor()} */
@@ -123,7 +124,8 @@ public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCl
     client = view.withoutTenants();
     tenantHeader = builder.tenantHeader;
     metrics = builder.metrics;
-    invalidations = new Invalidations(client, metrics);
+    invalidations = new Invalidations(client);
+    endOfMetrics = metrics.observe(client.removals());
   }
 
   @Override public <Q, R> ServerCall.Listener<Q> interceptCall(ServerCall<Q, R> call, Metadata headers, ServerCallHandler<Q, R> next) {
@@ -142,6 +144,9 @@ public final class ResponseCacheInterceptor implements ServerInterceptor, AutoCl
     return view.forTenant(isClear ? values.get(0) : null).scope();
   }
 
-  /** Makes the last attempt at invalidations that have failed. Call it after the server has stopped, and before closing the client. */
-  @Override public void close() { invalidations.close(); }
+  /** Makes another attempt at invalidations that have failed. Call it after the server has stopped, and before closing the client. */
+  @Override public void close() {
+    invalidations.close();
+    endOfMetrics.run();
+  }
 }

@@ -26,7 +26,7 @@ import java.util.logging.Logger;
 final class HoldStream extends ClientCall.Listener<HoldResponse> {
   static final int MAX_KEYS = 1_000;
   private static final int MAX_BYTES = 100_000, MAX_IN_FLIGHT = 256;
-  private static final long RETRY = 1_000 * MS, RETRY_UNIMPLEMENTED = 60_000 * MS;
+  private static final long RETRY = 1_000 * MS;
   /** Stands for a copy without an end. It is ten years. */
   private static final long MAX_KEEP_MS = 3_650 * 86_400_000L;
 
@@ -158,13 +158,13 @@ final class HoldStream extends ClientCall.Listener<HoldResponse> {
 
   @Override public void onClose(Status status, Metadata trailers) {
     Logger.getLogger("cacheservice").fine(() -> "a stream of the near cache has ended: " + status);
-    end(status.getCode() == Status.Code.UNIMPLEMENTED ? RETRY_UNIMPLEMENTED : RETRY);
+    end();
     closed.complete(null);
   }
 
   /** Drops the copies, and then tells the node, so that no write waits for them. */
   void release() {
-    var open = end(RETRY);
+    var open = end();
     if (open == null) {
       closed.complete(null);
       return;
@@ -176,14 +176,14 @@ final class HoldStream extends ClientCall.Listener<HoldResponse> {
   }
 
   /** Returns the call if it was open. Nothing else uses it from now on. */
-  private ClientCall<HoldRequest, HoldResponse> end(long pause) {
+  private ClientCall<HoldRequest, HoldResponse> end() {
     ClientCall<HoldRequest, HoldResponse> open;
     List<Request> unanswered;
     synchronized (this) {
       if (hasEnded) return null;
       open = call;
       call = null;
-      retryAt = clocks.nanos() + pause;
+      retryAt = clocks.nanos() + RETRY;
       hasEnded = true;
       endLeases();
       dropCopies();

@@ -6,6 +6,7 @@ import cacheservice.CacheClient;
 import cacheservice.EntryOptions;
 import cacheservice.Fixtures;
 import cacheservice.NearCache;
+import cacheservice.Removals;
 import cacheservice.ValueCodec;
 import cacheservice.v1.CachePolicy;
 import cacheservice.v1.InvalidationPolicy;
@@ -98,7 +99,7 @@ class ResponseCacheInterceptorTest {
     var key = "product:" + UUID.randomUUID();
     cache.set(key, "old", EntryOptions.of(ValueCodec.text()));
     try (var caching = ResponseCacheInterceptor.builder(cache, Ask.getDescriptor().getFile()).build()) {
-      caching.invalidations.removeLater(List.of(new Invalidations.Name(key, false)));
+      caching.invalidations.removeLater(List.of(new Removals.Name(Removals.Kind.KEY, key)));
     }
     assertNull(cache.get(key, ValueCodec.text()));
   }

@@ -205,21 +205,19 @@ class HolderTest {
   }
 
   @Test void aStreamThatEndsTakesItsCopiesAndIsOpenedAgainLater() {
-    for (var status : List.of(Status.UNAVAILABLE, Status.UNIMPLEMENTED)) {
-      fetch(KEY, 1);
-      ask("exact:2");
-      var waiting = ask("exact:2");
-      int before = streams;
-      node.onClose(status, new Metadata());
-      assertTrue(waiting.isDone());
-      assertEquals(new NearCache.Stats(0, 0, 0), holder.stats());
-      nanos += (status == Status.UNAVAILABLE ? 999 : 59_999) * MS;
-      assertNull(ask("exact:2"));
-      assertEquals(before, streams);
-      nanos += MS;
-      ask("exact:2");
-      assertEquals(before + 1, streams);
-    }
+    fetch(KEY, 1);
+    ask("exact:2");
+    var waiting = ask("exact:2");
+    int before = streams;
+    node.onClose(Status.UNAVAILABLE, new Metadata());
+    assertTrue(waiting.isDone());
+    assertEquals(new NearCache.Stats(0, 0, 0), holder.stats());
+    nanos += 999 * MS;
+    assertNull(ask("exact:2"));
+    assertEquals(before, streams);
+    nanos += MS;
+    ask("exact:2");
+    assertEquals(before + 1, streams);
   }
 
   @Test void aNodeThatTheRouterGivesUpIsReleased() {

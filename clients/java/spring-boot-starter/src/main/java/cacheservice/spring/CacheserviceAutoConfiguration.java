@@ -6,6 +6,7 @@ import cacheservice.CacheServiceException.DeadlineExceeded;
 import cacheservice.CacheServiceException.LoadFailed;
 import cacheservice.CacheServiceException.Overloaded;
 import cacheservice.ErrorClassifier;
+import cacheservice.Removals;
 import cacheservice.Tenants;
 import cacheservice.Uncached;
 import cacheservice.spring.CacheserviceProperties.JdbcSettings;
@@ -161,8 +162,8 @@ public final class CacheserviceAutoConfiguration {
 
     private static void bind(MeterRegistry registry, String name, CacheserviceCacheManager manager) {
       Tags tags = Tags.of("cache.manager", name.replaceFirst("(?i)(?<=.)cacheManager$", ""));
-      Gauge.builder("cacheservice.evictions.pending", manager.evictions, Evictions::pending).tags(tags).register(registry);
-      FunctionCounter.builder("cacheservice.evictions.dropped", manager.evictions, each -> each.dropped.sum())
+      Gauge.builder("cacheservice.evictions.pending", manager.client.removals(), Removals::pending).tags(tags).register(registry);
+      FunctionCounter.builder("cacheservice.evictions.dropped", manager.client.removals(), Removals::dropped)
           .tags(tags)
           .register(registry);
       FunctionCounter.builder("cacheservice.client.near_cache.hits", manager.client, client -> client.nearCacheStats().hits())

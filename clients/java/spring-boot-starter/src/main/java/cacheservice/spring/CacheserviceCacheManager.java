@@ -79,9 +79,9 @@ public final class CacheserviceCacheManager implements CacheManager, AutoCloseab
     return List.copyOf(caches.keySet());
   }
 
-  /** Makes a last attempt at the evictions that have failed. The client stays open. */
+  /** Makes another attempt at the evictions that have failed. The client stays open, and goes on with them. */
   @Override
   public void close() {
-    evictions.close();
+    client.removals().flush();
   }
 }

@@ -124,12 +124,14 @@ class AutoConfigurationTest {
       Cache cache = context.getBean(CacheManager.class).getCache("products");
       await().until(() -> cache.get(0) == null && !context.getBean(CacheClient.class).isAvailable());
       CompletableFuture.runAsync(() -> {
-        for (int key = 1; key <= Evictions.MAX_PENDING; key++) {
-          cache.put(-key, "tea");
-          cache.evict(key);
-        }
+        assertThatThrownBy(() -> {
+          for (int key = 1; ; key++) {
+            cache.put(-key, "tea");
+            cache.evict(key);
+          }
+        }).hasMessageContaining("too many evictions already wait");
         cache.evict(1);
-        assertThatThrownBy(() -> cache.evict(0)).hasMessageContaining("10000 evictions already wait");
+        assertThat(context.getBean(CacheClient.class).removals().pending()).isBetween(40_000, 50_000);
       }).join();
     });
   }

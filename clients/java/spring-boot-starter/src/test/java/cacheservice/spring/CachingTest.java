@@ -426,7 +426,7 @@ class CachingTest {
       Shop cutOff = application.getBean(Shop.class);
       var products = (CacheserviceCache) application.getBean(CacheManager.class).getCache("products");
       shop.put(id, "old");
-      synchronized (products.evictions) { // This holds up the retries.
+      synchronized (products.client.removals()) { // This holds up the retries.
         Node.SHARED.command("pause");
         try {
           await().atMost(Duration.ofSeconds(40)).until(() -> products.get("other") == null && !products.client.isAvailable());
