@@ -9,6 +9,7 @@ import pytest
 from tests.unit.contrib.conftest import node as node
 
 FUNCTIONS = """
+from __future__ import annotations  # Otherwise no function can be pickled that names a NewType of __main__.
 import dataclasses, os, sys, threading, typing
 from cacheservice import Client, SyncClient
 
