@@ -50,10 +50,3 @@ class RequestRunner(Protocol):
     def execute(self, operations: Sequence[Operation], timeout_ms: int) -> MaybeDeferred[list[Result]]: ...
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> Deferred[T]: ...
-
-
-class WaitingCall(Protocol):
-    """The call of a client that may have to wait for a load."""
-
-    def wait_apart(self) -> None:
-        """Keeps the call from taking the place of the loader's write. Raises Overloaded."""

@@ -6,8 +6,9 @@ from typing import Final
 from cacheservice.clock import Clock
 from cacheservice.errors import DeadlineExceeded, LoadFailed, OriginBusy, format_key
 from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.loading.interfaces import RequestRunner, WaitingCall
+from cacheservice.node.loading.interfaces import RequestRunner
 from cacheservice.node.loading.lease_waits import LeaseWaits
+from cacheservice.node.loading.messages import WaitingCall
 from cacheservice.node.operations import ErrorKind, Get, GetOutcome, GetResult, Lease, Release, Result
 
 STORES_NOTHING: Final = bytes(16)

@@ -1,6 +1,6 @@
 """What nodes send each other to lend the permits of an origin. permits.py has the rules."""
 
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 
 class Demand(NamedTuple):
@@ -32,3 +32,10 @@ class Loan(NamedTuple):
     is_full: bool
     fair_share: int
     counted_elsewhere: tuple[int, ...]
+
+
+class WaitingCall(Protocol):
+    """The call of a client that may have to wait for a load."""
+
+    def wait_apart(self) -> None:
+        """Keeps the call from taking the place of the loader's write. Raises Overloaded."""

@@ -8,12 +8,12 @@ from typing import Any
 
 from cacheservice.clock import Clock
 from cacheservice.node.deferred import Deferred, MaybeDeferred
-from cacheservice.node.loading.interfaces import CurrentTerm, LoadingCalls, RequestRunner, WaitingCall
+from cacheservice.node.loading.interfaces import CurrentTerm, LoadingCalls, RequestRunner
 from cacheservice.node.loading.lease_waits import LeaseWaits
 from cacheservice.node.loading.lending import Lending
 from cacheservice.node.loading.loading import Loading
 from cacheservice.node.loading.loading_read import LoadingRead, is_final
-from cacheservice.node.loading.messages import Loan, Report
+from cacheservice.node.loading.messages import Loan, Report, WaitingCall
 from cacheservice.node.memory.budgets import Budgets
 from cacheservice.node.operations import Get, Operation, Result
 

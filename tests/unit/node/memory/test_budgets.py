@@ -279,7 +279,7 @@ async def test_one_application_leaves_room_for_others_to_wait(shard: Shard, budg
         raise AssertionError(await asyncio.Event().wait())
 
     waits = lease_waits(shard, DirectTransport(), never)
-    keys = ["greedy:1"] * 8 + ["shop:1"]
+    keys = [*(f"greedy:{number}" for number in range(8)), "shop:1"]
     tasks = [asyncio.create_task(waits.wait(Get(key, lease=TO_LOAD), 60_000, 60_000)) for key in keys]
     await until(lambda: waits.waiting)
     assert [task.done() for task in tasks] == [False] * 6 + [True] * 2 + [False]
@@ -287,6 +287,7 @@ async def test_one_application_leaves_room_for_others_to_wait(shard: Shard, budg
         task.cancel()
     await asyncio.wait(tasks)
     assert not budgets.by_resource["lease waiters"].total
+    assert not budgets.by_resource["awaited keys"].total
 
 
 def test_slow_watchers_lose_only_their_own_events(shard: Shard, budgets: Budgets) -> None:

@@ -9,7 +9,16 @@ import pytest
 from cacheservice.errors import DeadlineExceeded, NoOwnerReachable, NotReady, OutcomeUnknown, TooFewReplicas
 from cacheservice.node.cluster.messages import Lifeline
 from cacheservice.node.deferred import Deferred
-from cacheservice.node.operations import Delete, Get, GetResult, Increment, IncrementResult, Set, SetResult
+from cacheservice.node.operations import (
+    Delete,
+    DeleteOutcome,
+    Get,
+    GetResult,
+    Increment,
+    IncrementResult,
+    Set,
+    SetResult,
+)
 from cacheservice.node.shard import writing
 from cacheservice.node.tasks import resolve
 from cacheservice.ring import Ring, RingMember
@@ -97,7 +106,7 @@ async def test_a_silent_owner_may_have_done_it_so_only_what_may_repeat_is_repeat
     assert isinstance(answers[0], OutcomeUnknown)
     assert isinstance(answers[1], SetResult)
     assert isinstance(answers[2], OutcomeUnknown)
-    assert isinstance(answers[3], OutcomeUnknown)
+    assert answers[3].outcome is DeleteOutcome.CONFLICT  # The node gives a deletion a request id.
 
 
 async def test_a_write_that_cannot_be_retried_waits_for_a_slow_primary() -> None:
