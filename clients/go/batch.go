@@ -78,7 +78,7 @@ type batch struct {
 // retry is a row that keeps the request id of an earlier attempt.
 type retry struct {
 	attempt *pb.Attempt
-	since   time.Time
+	since   time.Time // Zero for a pop, which brings its own id, until it may have been executed.
 }
 
 type queue struct {
@@ -97,7 +97,7 @@ type queue struct {
 // announce that batch, once it has added all its rows.
 func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, traced traceContext) error {
 	q, namespace := n.queueOf(call)
-	size := rowOverhead + len(call.key) + len(call.operation.GetSet().GetValue())
+	size := rowOverhead + len(call.key) + call.size + len(call.operation.GetSet().GetValue())
 	for _, tag := range call.operation.GetSet().GetTags() {
 		size += len(tag)
 	}
@@ -127,6 +127,9 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 	}
 	if call.retry != nil {
 		b.retries = append(b.retries, *call.retry)
+	} else if call.requestID != 0 {
+		*call.attempt = &pb.Attempt{RequestId: call.requestID}
+		b.retries = append(b.retries, retry{attempt: *call.attempt})
 	}
 	if traced.parent != "" && len(b.traces) < maxTraceparents && !slices.Contains(b.traces, traced) {
 		b.traces = append(b.traces, traced)
@@ -372,6 +375,11 @@ func (b *batch) withdraw(row int) bool {
 
 func (b *batch) request(expires time.Time, clock clock) *driver.ExchangeRequest {
 	timeout := uint32(max(1, time.Until(expires).Milliseconds()))
+	for _, r := range b.retries {
+		if r.attempt.TimeoutSeconds = float64(timeout) / 1e3; !r.since.IsZero() {
+			r.attempt.RetryWindowSeconds = float64(expires.Sub(r.since).Milliseconds()+1) / 1e3
+		}
+	}
 	if flat := b.flatten(timeout, clock.at(expires)); flat != nil {
 		return &driver.ExchangeRequest{Batch: &driver.ExchangeRequest_Flat{Flat: flat}}
 	}
@@ -381,7 +389,7 @@ func (b *batch) request(expires time.Time, clock clock) *driver.ExchangeRequest 
 	case getColumns, leasedGetColumns:
 		columns := &driver.GetColumns{Keys: b.sentKeys, ValuesOnly: true, InLoader: b.inLoader}
 		if b.kind == leasedGetColumns {
-			columns.Lease = &driver.LeaseOptions{ShortFirst: true, Verifies: true, NeedsPermit: b.needsPermit}
+			columns.Lease = &driver.LeaseOptions{ShortFirst: true, Verifies: true, NeedsPermit: b.needsPermit, QueryId: b.queryID}
 		}
 		request.Batch = &driver.ExchangeRequest_Get{Get: columns}
 		return request
@@ -400,10 +408,6 @@ func (b *batch) request(expires time.Time, clock clock) *driver.ExchangeRequest 
 		panic(b.kind.unknown())
 	}
 	request.DeadlineMs, request.Attempt = clock.at(expires), &pb.Attempt{RequestId: b.requestID, TimeoutSeconds: float64(timeout) / 1e3}
-	for _, r := range b.retries {
-		r.attempt.TimeoutSeconds = request.Attempt.TimeoutSeconds
-		r.attempt.RetryWindowSeconds = float64(expires.Sub(r.since).Milliseconds()+1) / 1e3
-	}
 	return request
 }
 

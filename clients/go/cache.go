@@ -73,19 +73,20 @@ func (c Cache[T]) lookup(ctx context.Context, key string) (entry Entry[T], err e
 func (c Cache[T]) Set(ctx context.Context, key string, value T, options ...Option) (version uint64, err error) {
 	ctx, span := startSpan(ctx, "set")
 	defer span.end(&err)
-	o, err := parseWriteOptions(options)
+	o, err := parseOptions(options, ofSets)
 	if err != nil {
 		return 0, err
 	}
-	request, err := c.setRequest(c.client.scope(ctx), key, value, *o)
+	request, err := c.setRequest(c.client.scope(ctx), key, value, o)
+	o.recycle()
 	if err != nil {
 		return 0, err
 	}
 	return c.client.cluster.set(ctx, request)
 }
 
-func (c Cache[T]) setRequest(scope Scope, key string, value T, o options) (*driver.SetRequest, error) {
-	key, err := o.enter(scope, key)
+func (c Cache[T]) setRequest(scope Scope, key string, value T, o *options) (*driver.SetRequest, error) {
+	key, tags, err := storedEntry(scope, key, o.tags)
 	if err != nil {
 		return nil, err
 	}
@@ -93,11 +94,13 @@ func (c Cache[T]) setRequest(scope Scope, key string, value T, o options) (*driv
 	if err != nil {
 		return nil, err
 	}
-	return o.request(key, data), nil
+	request := o.request(key, data)
+	request.Tags = tags
+	return request, nil
 }
 
 // Delete removes the key's entry, and keeps a running load from storing its value. It reports whether there was an
-// entry; after a failover that may be false although the first attempt removed one.
+// entry, also after a failover.
 func (c Cache[T]) Delete(ctx context.Context, key string) (deleted bool, err error) {
 	ctx, span := startSpan(ctx, "delete")
 	defer span.end(&err)
@@ -178,13 +181,13 @@ func (c Cache[T]) GetMany(ctx context.Context, keys ...string) (values map[strin
 func (c Cache[T]) SetMany(ctx context.Context, values map[string]T, options ...Option) (err error) {
 	ctx, span := startSpan(ctx, "set_many")
 	defer span.end(&err)
-	o, err := parseWriteOptions(options)
+	o, err := parseOptions(options, ofSets)
 	if err != nil {
 		return err
 	}
 	scope, calls := c.client.scope(ctx), make([]*call, 0, len(values))
 	for key, value := range values {
-		request, err := c.setRequest(scope, key, value, *o)
+		request, err := c.setRequest(scope, key, value, o)
 		if err != nil {
 			return err
 		}
@@ -226,10 +229,7 @@ func (c Cache[T]) executeMany(ctx context.Context, scope Scope, calls []*call, c
 			failed[scope.callerKey(call.key)] = call.err
 		}
 	}
-	if len(failed) > 0 {
-		return failed
-	}
-	return nil
+	return failed.orNil()
 }
 
 func (c Cache[T]) encode(value T) ([]byte, error) {

@@ -29,10 +29,14 @@ type call struct {
 	operation *driver.KeyOperation // Nil for reads in columns.
 	attempt   **pb.Attempt         // The operation's field, if it is a write.
 	kind      batchKind
-	nesting        // For reads in columns.
-	once      bool // The write is not idempotent, so its caller must learn whether it was executed.
-	renewal   bool // It continues the call that acquired a lock, so it waits for no abandoned write.
-	finished  bool
+	nesting          // For reads in columns.
+	once      bool   // The write is not idempotent, so its caller must learn whether it was executed.
+	isFill    bool   // It stores a loaded collection.
+	size      int    // Of a collection's request.
+	requestID uint64 // Of a pop. Other writes get theirs from their first batch.
+	// It continues an earlier call, such as the one that acquired a lock, so it waits for no abandoned write.
+	skipsAbandoned bool
+	finished       bool
 
 	batch   *batch // Of the last attempt.
 	row     int
@@ -51,7 +55,7 @@ func (c *call) isPaused(now, deadline time.Time) bool {
 }
 
 // isWrite also holds for the Set of a loaded value, which has no attempt.
-func (c *call) isWrite() bool { return c.attempt != nil || c.operation.GetSet() != nil }
+func (c *call) isWrite() bool { return c.attempt != nil || c.isFill || c.operation.GetSet() != nil }
 
 func (c *call) result() *driver.KeyResult { return c.batch.response.GetOperations().Results[c.row] }
 
@@ -74,7 +78,7 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 	deadline := limit.deadline
 	outage := c.outageError()
 	var heldBack error
-	if outage == nil && slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.renewal }) {
+	if outage == nil && slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.skipsAbandoned }) {
 		heldBack = c.abandoned.wait(limit)
 		defer c.abandoned.leave(c.abandoned.enter(ctx))
 	}
@@ -134,6 +138,34 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 	return first
 }
 
+// executeWithin gives reads the time patience, or the client's whole timeout if their nodes are only overloaded.
+func (c *cluster) executeWithin(caller context.Context, patience time.Duration, reads ...*call) error {
+	if patience >= c.timeout {
+		return c.execute(caller, reads...)
+	}
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(caller, patience)
+	defer cancel()
+	c.execute(ctx, reads...)
+	var refused []*call
+	for _, read := range reads {
+		if errors.Is(read.err, ErrOverloaded) {
+			read.batch, refused = nil, append(refused, read) // An attempt in flight was given up, and its lease will be released.
+		}
+	}
+	if len(refused) > 0 {
+		ctx, cancel = context.WithDeadline(caller, began.Add(c.timeout))
+		defer cancel()
+		c.execute(ctx, refused...)
+	}
+	for _, read := range reads {
+		if read.err != nil {
+			return read.err
+		}
+	}
+	return nil
+}
+
 func (c *cluster) interrupted(limit limit) error {
 	if c.life.Err() != nil {
 		return ErrClosed
@@ -153,16 +185,15 @@ func (c *cluster) evaluate(call *call, enqueued time.Time) {
 	if call.attempt != nil && b.isInDoubt(call.row) {
 		call.expires = later(call.expires, b.lostUntil())
 		if call.retry == nil {
-			call.retry = &retry{&pb.Attempt{RequestId: b.requestID + uint64(call.row)}, enqueued}
+			call.retry = &retry{&pb.Attempt{RequestId: cmp.Or(call.requestID, b.requestID+uint64(call.row))}, enqueued}
 			call.kind, *call.attempt = operations, call.retry.attempt
 		}
 	}
 	inDoubt := call.once && call.retry != nil
 	switch {
 	case isResend(call.err), errors.Is(call.err, errAnswerTooLarge) && len(b.keys) > 1:
-	case errors.Is(call.err, ErrOverloaded) && call.attempt == nil && call.operation.GetSet() == nil:
-		pause := retryAfter(call.err) // The caller of a read would otherwise query the origin.
-		call.resumes = time.Now().Add(pause + rand.N(pause/2+1))
+	case errors.Is(call.err, ErrOverloaded) && !call.isWrite(), isTooManyPops(call.err):
+		call.resumes = time.Now().Add(overloadPause(call.err)) // The caller of a read would otherwise query the origin.
 	case errors.Is(call.err, ErrLockUnavailable) && !inDoubt:
 		call.finished = true // It comes from the key's primary.
 	case isTransient(call.err), inDoubt && (b.err != nil || errors.Is(call.err, ErrOverloaded)):

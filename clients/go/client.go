@@ -1,7 +1,8 @@
 // Package cacheservice is the Go client of cacheservice, a distributed cache.
 //
 // Create one [Client] for the process, and a [Cache] for each type of value. [Cache.GetOrLoad] loads a missing value
-// once across all goroutines, processes and languages.
+// once across all goroutines, processes and languages. [Hash], [List], [UnsortedSet] and [SortedSet] are collections,
+// and [Cache.Publish] and [Cache.Subscribe] pass messages on.
 //
 // Concurrent calls are batched, sent to the nodes that own their keys, and retried on other nodes within their
 // deadline. Increments, rate limits and conditional writes are executed exactly once, or fail with
@@ -35,6 +36,8 @@ import (
 	"cacheservice/internal/uncached"
 	pb "cacheservice/v1"
 )
+
+const maxMessageBytes = 1 << 30 // That the client accepts.
 
 // Config has the settings of a client. Only Addresses is required.
 type Config struct {
@@ -113,6 +116,7 @@ func New(config Config) (*Client, error) {
 	nodes.refreshFrom(nodes.pick("", nil))
 	go nodes.followTopology()
 	nodes.loads = newLoads(nodes, config)
+	nodes.pops.cluster, nodes.pops.returning = nodes, map[string]*returns{}
 	c := &Client{cluster: nodes, compressAbove: config.CompressAbove, tenants: config.Tenants}
 	c.tenants.Shared = slices.Clone(c.tenants.Shared)
 	questionPatterns(nodes.log, "Tenants.Shared", config.Tenants.Shared)
@@ -120,6 +124,7 @@ func New(config Config) (*Client, error) {
 	c.Cache = WithCodec(c, plainBytes{})
 	c.close = sync.OnceFunc(func() {
 		nodes.loads.close()
+		nodes.pops.close()
 		nodes.near.Close()
 		disconnect()
 		nodes.releases.close()
@@ -156,7 +161,7 @@ func dialOptions(config Config) []grpc.DialOption {
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: pauses, MinConnectTimeout: 20 * time.Second}),
 		grpc.WithContextDialer(dial),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1 << 30)),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes)),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithNoProxy(), // HTTPS_PROXY is meant for the internet.
 		// Dynamic windows would cost a PING for each batch.
@@ -179,14 +184,14 @@ func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string
 }
 
 // Close cancels the contexts of running loaders, releases their leases and those of the near cache, and disconnects.
-// Calls in flight and later ones fail with [ErrClosed]. Locks that are still held are lost, and their entries expire.
+// It waits for pops in flight, so that their elements are not lost. Other calls fail with [ErrClosed]. Locks that are still held are lost, and their entries expire.
 // Releases that are still being repeated are logged as errors. The error is always nil.
 func (c *Client) Close() error {
 	c.close()
 	return nil
 }
 
-// Conn returns the client's connections for the stubs in cacheservice/v1, such as those of collections and topics.
+// Conn returns the client's connections for the stubs in cacheservice/v1, for the rpcs that have no method here.
 // A call goes to its key's primary, or to another node that works. It is a plain gRPC call: it has no default timeout,
 // is not retried, and is not ordered after abandoned writes.
 //

@@ -45,6 +45,7 @@ type cluster struct {
 	abandoned    abandoned
 	repeats      sync.Map // By pattern, a function that waits for the running repeat.
 	loads        *loads
+	pops         pops
 	near         *near.Cache
 	releases     releases
 	uncached     *uncached.Calls
@@ -75,10 +76,11 @@ type node struct {
 	conn      *grpc.ClientConn
 	life      context.Context
 	close     context.CancelFunc
-	clusterID atomic.Value // A string. Unset unless this is a member: a load balancer may lead to another cluster.
-	avoided   atomic.Bool  // A call has failed, and no probe has succeeded since.
-	down      atomic.Bool  // The last probe has failed too.
-	silent    atomic.Bool  // It has failed by a timeout, so a call would have to wait for one too.
+	clusterID atomic.Value                     // A string. Unset unless this is a member: a load balancer may lead to another cluster.
+	avoided   atomic.Bool                      // A call has failed, and no probe has succeeded since.
+	down      atomic.Bool                      // The last probe has failed too.
+	silent    atomic.Bool                      // It has failed by a timeout, so a call would have to wait for one too.
+	clocks    atomic.Pointer[map[string]clock] // By id, the readings from unary calls.
 	queues    [batchKinds]queue
 	lanes     lanes
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"strconv"
 	"time"
@@ -41,6 +42,8 @@ var (
 	ErrWrongKind        = kind(codes.FailedPrecondition, "WRONG_KIND", "wrong kind of entry")
 	ErrOverloaded       = kind(codes.ResourceExhausted, "OVERLOADED", "overloaded")
 	ErrUnavailable      = kind(codes.Unavailable, "", "unavailable")
+	// ErrCollectionTooLarge means that a collection is too large to be read or changed at one moment.
+	ErrCollectionTooLarge = kind(codes.ResourceExhausted, "COLLECTION_TOO_LARGE", "the collection is too large")
 	// ErrOutcomeUnknown means that a write that must not run twice, such as an increment, may have been executed.
 	ErrOutcomeUnknown = kind(codes.Unavailable, "OUTCOME_UNKNOWN", "the write may have been executed")
 	// ErrLockUnavailable means that a lock was refused, because it may have a holder behind a network partition.
@@ -99,6 +102,19 @@ func (e KeyErrors) Error() string {
 // Unwrap returns the errors of all keys.
 func (e KeyErrors) Unwrap() []error { return slices.Collect(maps.Values(e)) }
 
+func (e KeyErrors) orNil() error {
+	if len(e) == 0 {
+		return nil
+	}
+	return e
+}
+
+// without drops the errors of one kind, and returns nil if no others are left.
+func (e KeyErrors) without(target error) error {
+	maps.DeleteFunc(e, func(_ string, err error) bool { return errors.Is(err, target) })
+	return e.orNil()
+}
+
 func kind(code codes.Code, reason, message string) error {
 	return &Error{Code: code, Reason: reason, Message: message}
 }
@@ -149,6 +165,18 @@ func retryAfter(err error) time.Duration {
 		}
 	}
 	return 100 * time.Millisecond
+}
+
+// overloadPause is retryAfter with jitter.
+func overloadPause(err error) time.Duration {
+	pause := retryAfter(err)
+	return pause + rand.N(pause/2+1)
+}
+
+// isTooManyPops reports whether a node has refused a large pop, which has removed nothing.
+func isTooManyPops(err error) bool {
+	e, ok := err.(*Error)
+	return ok && e.Metadata["resource"] == "popped elements"
 }
 
 // isCutOff reports whether the node that responded with err should be avoided.

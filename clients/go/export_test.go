@@ -4,7 +4,7 @@ import "context"
 
 // SetStored writes bytes as they are, without markers.
 func (c *Client) SetStored(ctx context.Context, key string, data []byte) (uint64, error) {
-	o, err := parseWriteOptions(nil)
+	o, err := parseOptions(nil, ofSets)
 	if err != nil {
 		return 0, err
 	}

@@ -2,6 +2,7 @@ package cacheservice
 
 import (
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -25,7 +26,8 @@ type flatRequest struct {
 
 // flatten returns the flat form of a batch, or nil if it has none.
 func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *driver.FlatRequest {
-	if len(b.keys) > 1 || b.inLoader || len(b.retries) > 0 || len(b.traces) > 0 || b.bytes >= maxFlatBytes {
+	isRetry := len(b.retries) > 0 && !b.retries[0].since.IsZero()
+	if len(b.keys) > 1 || b.nesting != (nesting{}) || isRetry || len(b.traces) > 0 || b.bytes >= maxFlatBytes {
 		return nil
 	}
 	f := &flatRequest{timeoutMs: timeoutMs, key: b.keys[0]}
@@ -48,6 +50,9 @@ func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *driver.FlatRequest
 	}
 	if len(b.operations) > 0 {
 		f.deadlineMs, f.requestID = deadlineMs, b.requestID
+	}
+	if len(b.retries) > 0 {
+		f.requestID = b.retries[0].attempt.RequestId
 	}
 	if f.value == nil {
 		f.value = []byte{}
@@ -83,17 +88,47 @@ func (f *flatRequest) setOperation(operation *driver.KeyOperation) bool {
 		return f.ttlMs > 0 // Otherwise the node's error would name ttl_ms, not the period.
 	case *driver.KeyOperation_Get, *driver.KeyOperation_Delete, *driver.KeyOperation_Release:
 		return f.setRPC(operation)
+	case *driver.KeyOperation_Collection:
+		return f.setCollection(o.Collection)
 	default:
 		return false
 	}
 	return true
 }
 
+func (f *flatRequest) setCollection(operation *driver.CollectionOperation) bool {
+	if r := operation.GetHashGet(); len(r.GetNames()) == 1 && !r.InLoader {
+		f.kind, f.value = driver.FlatKind_FLAT_KIND_HASH_GET, []byte(r.Names[0])
+		return true
+	}
+	r := operation.GetHashSet()
+	o := r.GetOptions()
+	if r == nil || slices.ContainsFunc(r.Fields, func(field *pb.HashField) bool { return field.TtlSeconds != 0 || len(field.Value) == 0 }) ||
+		len(r.Fields) == 0 || proto.Size(o) != proto.Size(&pb.CollectionOptions{TtlSeconds: o.TtlSeconds, Renews: o.Renews}) {
+		return f.setRequest(driver.FlatKind_FLAT_KIND_COLLECTION_RPC, operation)
+	}
+	value, err := proto.Marshal(&pb.HashSetRequest{Fields: r.Fields})
+	f.kind, f.value, f.ttlMs = driver.FlatKind_FLAT_KIND_HASH_SET, value, milliseconds(o.TtlSeconds)
+	if r.IfAbsent {
+		f.second = 1
+	}
+	if o.Renews {
+		f.third = 1
+	}
+	return err == nil
+}
+
 func (f *flatRequest) setRPC(operation *driver.KeyOperation) bool {
-	message := operation.ProtoReflect()
-	field := message.WhichOneof(message.Descriptor().Oneofs().Get(0))
-	value, err := proto.Marshal(message.Get(field).Message().Interface())
-	f.kind, f.first, f.value = driver.FlatKind_FLAT_KIND_KEY_RPC, int64(field.Number()), value
+	return f.setRequest(driver.FlatKind_FLAT_KIND_KEY_RPC, operation)
+}
+
+func (f *flatRequest) setRequest(kind driver.FlatKind, operation proto.Message) bool {
+	field, request := chosen(operation)
+	if field == nil {
+		return false
+	}
+	value, err := proto.Marshal(request)
+	f.kind, f.first, f.value = kind, int64(field.Number()), value
 	return err == nil
 }
 
@@ -135,6 +170,10 @@ func deleted(outcome pb.DeleteOutcome) *driver.ExchangeResponse_Delete {
 
 func flatResult(kind driver.FlatKind, operation *driver.KeyOperation, r *driver.FlatResponse) (*driver.KeyResult, error) {
 	result, outcome, version := &driver.KeyResult{}, r.GetOutcome(), r.GetVersion()
+	collection := func() *driver.CollectionResult {
+		result.Result = &driver.KeyResult_Collection{Collection: &driver.CollectionResult{}}
+		return result.GetCollection()
+	}
 	switch kind {
 	case driver.FlatKind_FLAT_KIND_SET_IF_ABSENT:
 		result.Result = &driver.KeyResult_Set{Set: &driver.SetResponse{Outcome: pb.SetOutcome(outcome), Version: version}}
@@ -147,12 +186,28 @@ func flatResult(kind driver.FlatKind, operation *driver.KeyOperation, r *driver.
 			Allowed: outcome == 1, Remaining: uint32(r.GetFirst()), Version: version,
 			RetryAfterSeconds: float64(r.GetSecond()) / 1_000, ResetAfterSeconds: float64(r.GetThird()) / 1_000,
 		}}
-	case driver.FlatKind_FLAT_KIND_KEY_RPC: // A result's field has the name of its operation's.
-		sent, message := operation.ProtoReflect(), result.ProtoReflect()
-		field := message.Descriptor().Fields().ByName(sent.WhichOneof(sent.Descriptor().Oneofs().Get(0)).Name())
-		return result, proto.Unmarshal(r.Value, message.Mutable(field).Message().Interface())
+	case driver.FlatKind_FLAT_KIND_KEY_RPC:
+		return result, parseResponse(r.Value, operation, result)
+	case driver.FlatKind_FLAT_KIND_COLLECTION_RPC:
+		return result, parseResponse(r.Value, operation.GetCollection(), collection())
+	case driver.FlatKind_FLAT_KIND_HASH_GET:
+		found := &driver.HashGetResponse{}
+		if pb.GetOutcome(outcome) == pb.GetOutcome_GET_OUTCOME_HIT {
+			found.Fields = []*pb.HashField{{Name: operation.GetCollection().GetHashGet().Names[0], Value: r.Value}}
+		}
+		collection().Result = &driver.CollectionResult_HashGet{HashGet: found}
+	case driver.FlatKind_FLAT_KIND_HASH_SET:
+		state := &pb.CollectionState{Outcome: pb.CollectionOutcome(outcome), Version: version, Replicas: uint32(r.GetFirst()), Size: uint32(r.GetSecond())}
+		collection().Result = &driver.CollectionResult_HashSet{HashSet: &pb.HashSetResponse{State: state, Added: uint32(r.GetThird())}}
 	default:
 		return result, fmt.Errorf("no result for %v", kind)
 	}
 	return result, nil
+}
+
+// parseResponse fills the field of the result that has the name of the operation's.
+func parseResponse(data []byte, operation, result proto.Message) error {
+	sent, _ := chosen(operation)
+	message := result.ProtoReflect()
+	return proto.Unmarshal(data, message.Mutable(message.Descriptor().Fields().ByName(sent.Name())).Message().Interface())
 }

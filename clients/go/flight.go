@@ -64,13 +64,15 @@ type flight struct {
 }
 
 type outcome struct {
-	data         []byte
-	err          error
-	kind         pb.ErrorKind        // Set if err is a loader's failure.
-	storedAt     uint64              // When the Set was sent that has stored it, by loads.clock.
-	isAbandoned  bool                // The loader's caller has left.
-	queued       *driver.LoadFailure // In an outage, why its load has got no permit.
-	refutesEntry bool                // It is from a verification that has shown the cached entry to be stale.
+	data            []byte
+	err             error
+	kind            pb.ErrorKind        // Set if err is a loader's failure.
+	storedAt        uint64              // When the Set was sent that has stored it, by loads.clock.
+	isAbandoned     bool                // The loader's caller has left.
+	queued          *driver.LoadFailure // In an outage, why its load has got no permit.
+	isCollection    bool                // The data is the operation that writes a loaded collection.
+	meetsCollection bool                // The error is that of a read which has found a collection.
+	refutesEntry    bool                // It is from a verification that has shown the cached entry to be stale.
 }
 
 // isLoaded reports whether the outcome is a value or an absence. No other is shared.
@@ -94,7 +96,7 @@ func (o outcome) shared() outcome {
 	if o.err != nil {
 		return outcome{err: ErrNotFound}
 	}
-	return outcome{data: bytes.Clone(o.data)}
+	return outcome{data: bytes.Clone(o.data), isCollection: o.isCollection}
 }
 
 func outcomeOf(found pb.GetOutcome, data []byte) outcome {
@@ -104,7 +106,8 @@ func outcomeOf(found pb.GetOutcome, data []byte) outcome {
 // nesting is how a read relates to the loads around it. Reads that differ in it share neither a batch nor a poll.
 type nesting struct {
 	inLoader    bool
-	needsPermit bool // It is in a loader, but no load around it has a permit at its origin.
+	needsPermit bool   // It is in a loader, but no load around it has a permit at its origin.
+	queryID     uint32 // Not 0 if one query loads several keys.
 }
 
 // frame is what the loads within a loader know of it.

@@ -3,16 +3,12 @@ package cacheservice
 import (
 	"context"
 	"errors"
-	"fmt"
-	"maps"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	pb "cacheservice/v1"
@@ -69,10 +65,10 @@ func (c *cluster) invalidate(caller context.Context, p pattern, rpc invalidation
 		return 0, err
 	}
 	defer c.abandoned.leave(c.abandoned.enter(caller))
-	var attempts []*invalidationAttempt
+	var attempts []*timedAttempt
 	var tried []*node
 	err = c.unary(ctx, p.prefix, 0, func(ctx context.Context, n *node) error {
-		attempt := &invalidationAttempt{done: make(chan struct{})}
+		attempt := &timedAttempt{done: make(chan struct{})}
 		attempts, tried = append(attempts, attempt), append(tried, n)
 		go attempt.run(ctx, n, rpc)
 		ended := await(ctx, attempt.done)
@@ -88,7 +84,7 @@ func (c *cluster) invalidate(caller context.Context, p pattern, rpc invalidation
 		if err := fromStatus(status.Convert(attempt.err)); attempt.unknown && isTransient(err) && !isCutOff(err) && c.mayProtect(p.prefix) {
 			await(ctx, c.life.Done()) // Until it expires, a lost attempt could choose a higher version than the retry.
 		}
-		removed = attempt.removed
+		removed = attempt.count
 		return attempt.err
 	})
 	if err != nil && c.mayProtect(p.prefix) {
@@ -97,49 +93,8 @@ func (c *cluster) invalidate(caller context.Context, p pattern, rpc invalidation
 	return removed, err
 }
 
-type invalidationAttempt struct {
-	done      chan struct{} // The other fields may be read once it is closed.
-	removed   int
-	err       error
-	lostUntil time.Time // When it expires, if it may still be executed.
-	unknown   bool      // It may have left a range tombstone on only some nodes.
-	applied   bool      // All members have executed it.
-}
-
-// run reads the node's clock, and sends the invalidation with the caller's deadline on that clock.
-// The first call is also a dry run, which keeps a client without the right from ever needing a repeat.
-func (a *invalidationAttempt) run(caller context.Context, n *node, rpc invalidation) {
-	defer close(a.done)
-	expires, _ := caller.Deadline()
-	ctx, cancel := context.WithDeadline(context.WithoutCancel(caller), expires)
-	defer cancel()
-	stub := pb.NewCacheServiceClient(n.conn)
-	deadlines := map[string]string{} // By clock: behind a load balancer, each call may reach another node.
-	a.removed, a.err = rpc(metadata.AppendToOutgoingContext(caller, "cacheservice-deadline", "unknown"), stub)
-	for a.err != nil {
-		refusal := fromStatus(status.Convert(a.err))
-		ms, noReading := strconv.ParseUint(refusal.Metadata["clock_ms"], 10, 63)
-		if noReading != nil {
-			isInconclusive := isTransient(refusal) || refusal.Code == codes.Internal || refusal.Code == codes.Unknown
-			if len(deadlines) > 0 && (isInconclusive || status.Code(a.err) == codes.Canceled) {
-				a.lostUntil = expires
-			}
-			outcome := refusal.Metadata["invalidation"]
-			mayHaveBegun := len(deadlines) > 0 && (isInconclusive || errors.Is(refusal, ErrOverloaded))
-			a.applied = outcome == "applied"
-			a.unknown = mayHaveBegun && !a.applied && outcome != "refused"
-			return
-		}
-		id := refusal.Metadata["clock_id"]
-		deadlines[id] = fmt.Sprintf("%s=%d", id, clock{ms, time.Now()}.at(expires))
-		header := strings.Join(slices.Collect(maps.Values(deadlines)), ",")
-		a.removed, a.err = rpc(metadata.AppendToOutgoingContext(ctx, "cacheservice-deadline", header), stub)
-	}
-	a.applied = true
-}
-
 // isInDoubt waits for a call's attempts, and reports whether they may have left a range tombstone on only some nodes.
-func isInDoubt(attempts []*invalidationAttempt) (inDoubt bool) {
+func isInDoubt(attempts []*timedAttempt) (inDoubt bool) {
 	for _, a := range attempts {
 		<-a.done
 		inDoubt = a.unknown || inDoubt && !a.applied
@@ -161,7 +116,7 @@ func (c *cluster) mayProtect(prefix string) bool {
 
 // finish repeats a failed call if its outcome is unknown, so that a failed coordinator has nothing left
 // to remove. New invalidations wait like writes, so there are at most as many as were in flight at once.
-func (c *cluster) finish(p pattern, rpc invalidation, attempts []*invalidationAttempt, tried []*node) {
+func (c *cluster) finish(p pattern, rpc invalidation, attempts []*timedAttempt, tried []*node) {
 	if !isInDoubt(attempts) {
 		return
 	}
@@ -190,7 +145,7 @@ func (c *cluster) repeat(prefix string, rpc invalidation, tried []*node) time.Ti
 	for round := 0; c.life.Err() == nil && c.mayProtect(prefix); round++ {
 		n, began := c.pick(prefix, tried), time.Now()
 		ctx, cancel := context.WithTimeout(n.outgoing(c.life), timeout)
-		a := &invalidationAttempt{done: make(chan struct{})}
+		a := &timedAttempt{done: make(chan struct{})}
 		a.run(ctx, n, rpc)
 		cancel()
 		if a.applied {

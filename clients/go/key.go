@@ -87,7 +87,7 @@ func (c Cache[T]) loadUnshared(ctx context.Context, key string, loader Loader[T]
 		return none, err
 	}, o)
 	if own, ok := err.(*unshared[T]); ok {
-		if own.err == nil {
+		if own.err == nil && why != uncached.None {
 			c.client.cluster.countUncached(ctx, key, why)
 		}
 		return own.value, own.err

@@ -89,49 +89,61 @@ type recentlyChanged struct{}
 func (c Cache[T]) GetOrLoad(ctx context.Context, key string, loader Loader[T], options ...Option) (value T, err error) {
 	ctx, span := startSpan(ctx, "get_or_load")
 	defer span.end(&err)
-	o, err := parseOptions(options)
+	o, err := parseOptions(options, ofLoads)
 	if err != nil {
 		return value, err
 	}
-	scope := c.client.scope(ctx)
-	lacksTenant := scope.LacksTenant(key)
-	if lacksTenant {
-		o.tags = nil
-	} else if key, err = o.enter(scope, key); err != nil {
+	var lacksTenant bool
+	if key, o.tags, lacksTenant, err = enterLoad(c.client.scope(ctx), key, o.tags, loader != nil); err != nil {
 		return value, err
 	}
-	switch err := checkText("key", key, maxKeyBytes); {
-	case err != nil:
-		return value, err
-	case loader == nil:
-		return value, invalid("loader", "a function", "nil")
-	case len(o.conditions) > 0:
-		return value, invalid("conditions", "0 in GetOrLoad", len(o.conditions))
+	return c.loadEntered(ctx, key, lacksTenant, loader, o)
+}
+
+// loadEntered continues GetOrLoad after enterLoad.
+func (c Cache[T]) loadEntered(ctx context.Context, key string, lacksTenant bool, loader Loader[T], o *options) (T, error) {
+	switch {
+	case o.first != nil: // It may have a lease.
 	case lacksTenant:
 		return c.loadUnshared(ctx, key, loader, o, uncached.NoTenant)
 	case spelling.IsContested(key):
 		return c.loadUnshared(ctx, key, loader, o, uncached.OtherTemplate)
-	}
-	if held := c.client.cluster.copyOf(ctx, key, true); held != nil {
-		if value, err := c.decodeCopy(held); err == nil || err == ErrNotFound { // An undecodable value is replaced below.
-			o.recycle()
-			return value, err
+	case o.part == nil:
+		if held := c.client.cluster.copyOf(ctx, key, true); held != nil {
+			if value, err := c.decodeCopy(held); err == nil || err == ErrNotFound { // An undecodable value is replaced below.
+				o.recycle()
+				return value, err
+			}
 		}
 	}
 	return c.getOrLoad(ctx, key, loader, o)
 }
 
-func (c Cache[T]) getOrLoad(ctx context.Context, key string, loader Loader[T], o *options) (value T, err error) {
-	flights := c.client.cluster.loads
-	if ctx.Value(loading{flights, key}) != nil {
-		return value, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
+func (l *loads) isLoading(ctx context.Context, key string) bool {
+	return ctx.Value(loading{l, key}) != nil
+}
+
+func (l *loads) newLoad(ctx context.Context, key string, loader Loader[[]byte], o *options, values comparer) (load, error) {
+	if l.isLoading(ctx, key) {
+		return load{}, kind(codes.FailedPrecondition, "RECURSIVE_LOAD", "a loader reads the key that it is loading")
 	}
+	job := load{loads: l, key: strings.Clone(key), options: o, loader: loader, values: values}
+	job.inLoader, job.frame = isInLoader(ctx), &frame{key: job.key}
+	job.frame.outer, _ = ctx.Value(loading{}).(*frame)
+	if o.part != nil {
+		job.queryID = o.part.id
+	}
+	return job, nil
+}
+
+func (c Cache[T]) getOrLoad(ctx context.Context, key string, loader Loader[T], o *options) (value T, err error) {
 	if current := c.client.tenants.Current; o.inBackground && current != nil {
 		loader, o.inBackground = withTenant(ctx, current, loader)
 	}
-	job := load{loads: flights, key: strings.Clone(key), options: o, loader: c.encoding(loader), values: c}
-	job.inLoader, job.frame = isInLoader(ctx), &frame{key: job.key}
-	job.frame.outer, _ = ctx.Value(loading{}).(*frame)
+	job, err := c.client.cluster.loads.newLoad(ctx, key, c.encoding(loader), o, c)
+	if err != nil {
+		return value, err
+	}
 	for round := 0; ; round++ {
 		var result outcome
 		if round < 2 {
@@ -144,6 +156,8 @@ func (c Cache[T]) getOrLoad(ctx context.Context, key string, loader Loader[T], o
 			return *own.value.(*T), nil
 		} else if result.err != nil {
 			return value, result.err
+		} else if result.isCollection {
+			return value, ErrWrongKind
 		}
 		if value, err = c.decode(result.data); err == nil || round == 2 {
 			return value, err
@@ -232,6 +246,33 @@ type reading struct {
 	awaited driver.AwaitedLoad
 }
 
+// firstReading is the result of a read that was made before the load began.
+type firstReading struct {
+	reading
+	err    error
+	isUsed bool
+}
+
+// readingAt returns the result of a leased read in columns.
+func readingAt(read *call) (reading, error) {
+	if read.err != nil {
+		return reading{}, read.err
+	}
+	columns, row := read.batch.response.GetGet(), read.row
+	return reading{
+		outcome: columns.Outcomes[row], data: columns.Values[row], lease: atRow(columns.Leases, row),
+		failure: atRow(columns.LoadFailures, row).GetFailure(), ticket: atRow(columns.Tickets, row).GetTicket(),
+	}, nil
+}
+
+func readingOf(r *driver.GetResponse) reading {
+	found := reading{r.GetOutcome(), r.GetValue(), nil, r.GetLoadFailure(), r.GetTicket(), r.GetAwaitedLoad()}
+	if len(r.GetLeaseToken()) > 0 {
+		found.lease = &driver.LeaseAt{Token: r.LeaseToken, LeaseMs: r.LeaseMs, RecentlyChanged: r.RecentlyChanged}
+	}
+	return found
+}
+
 func (r reading) mustWait() bool {
 	return r.outcome == pb.GetOutcome_GET_OUTCOME_MISS && r.lease == nil &&
 		r.awaited == driver.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED && (r.failure == nil || r.failure.MayWait)
@@ -275,6 +316,7 @@ func (l load) try(ctx context.Context) outcome {
 	found, err := l.read(ctx)
 	for round, began, askedAt := 0, time.Now(), l.began; err == nil && found.mustWait(); round++ {
 		l.queued, provenance.Of(ctx, l.key).HasWaited = found.failure, true
+		l.beginWait()
 		// All who wait for a flight ask the node at the same moments, and so share that read.
 		if f := l.leased(l.key); f != nil && l.await(ctx, f.done, leaseWait-time.Since(f.began)%leaseWait) &&
 			f.isLoaded() && (l.calledAt < f.beganAt || l.calledAt < f.storedAt && !l.inLoader) {
@@ -292,7 +334,7 @@ func (l load) try(ctx context.Context) outcome {
 	case err != nil && l.queued != nil && hasEnded(ctx):
 		return l.stopWaiting(ctx)
 	case err != nil && (ctx.Err() != nil || !isOutage(err)):
-		return outcome{err: err}
+		return outcome{err: err, meetsCollection: errors.Is(err, ErrWrongKind)}
 	case err != nil:
 		return l.withoutLease(ctx, true)
 	case found.lease.GetVerify():
@@ -303,6 +345,8 @@ func (l load) try(ctx context.Context) outcome {
 		return l.lead(ctx, found.lease, l.start(l.key))
 	case found.awaited == driver.AwaitedLoad_AWAITED_LOAD_FAILED:
 		return l.lead(ctx, nil, nil)
+	case found.awaited == driver.AwaitedLoad_AWAITED_LOAD_COLLECTION && l.options.isCollection:
+		return outcome{data: found.data, isCollection: true}
 	case found.awaited != driver.AwaitedLoad_AWAITED_LOAD_UNSPECIFIED:
 		l.whyNoLease = uncached.Unstorable
 		return l.withoutLease(ctx, false)
@@ -323,36 +367,24 @@ func loadError(reason, prefix string, failure *driver.LoadFailure) error {
 }
 
 func (l load) read(ctx context.Context) (reading, error) {
-	if l.cluster.isDown() && ctx.Err() == nil {
-		return reading{}, ErrUnavailable
+	if first := l.options.first; first != nil && !first.isUsed {
+		first.isUsed = true
+		return first.reading, first.err
 	}
 	read := call{key: l.key, kind: leasedGetColumns, nesting: l.nesting}
-	if err := l.execute(ctx, l.cluster.patience(ctx), &read); err != nil {
-		return reading{}, err
-	}
-	columns, row := read.batch.response.GetGet(), read.row
-	return reading{
-		outcome: columns.Outcomes[row], data: columns.Values[row], lease: atRow(columns.Leases, row),
-		failure: atRow(columns.LoadFailures, row).GetFailure(), ticket: atRow(columns.Tickets, row).GetTicket(),
-	}, nil
+	l.cluster.readLeased(ctx, &read)
+	return readingAt(&read)
 }
 
-// execute gives a read the time patience, or the client's whole timeout if its node is only overloaded.
-func (l load) execute(caller context.Context, patience time.Duration, read *call) error {
-	if patience >= l.cluster.timeout {
-		return l.cluster.execute(caller, read)
+// readLeased executes the first reads of loads. They fail at once while all nodes are down.
+func (c *cluster) readLeased(ctx context.Context, reads ...*call) {
+	if !c.isDown() || ctx.Err() != nil {
+		c.executeWithin(ctx, c.patience(ctx), reads...)
+		return
 	}
-	began := time.Now()
-	ctx, cancel := context.WithTimeout(caller, patience)
-	defer cancel()
-	err := l.cluster.execute(ctx, read)
-	if !errors.Is(err, ErrOverloaded) {
-		return err
+	for _, read := range reads {
+		read.err = ErrUnavailable
 	}
-	ctx, cancel = context.WithDeadline(caller, began.Add(l.cluster.timeout))
-	defer cancel()
-	read.batch = nil // An attempt in flight was given up, and its lease will be released.
-	return l.cluster.execute(ctx, read)
 }
 
 // poll asks the node again, in one read for the callers with this ticket. It returns last if it learns nothing new.
@@ -395,7 +427,7 @@ func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ rea
 	if l.queued != nil {
 		patience = max(patience, l.cluster.timeout) // A late response must not let this caller pass.
 	}
-	options := &driver.LeaseOptions{ShortFirst: true, NeedsPermit: l.needsPermit}
+	options := &driver.LeaseOptions{ShortFirst: true, NeedsPermit: l.needsPermit, QueryId: l.queryID}
 	request := &driver.GetRequest{Key: l.key, Lease: options, Ticket: ticket, InLoader: l.inLoader}
 	var r *driver.GetResponse
 	isUnary := wait > 0 && l.waits.tryAcquire() // Thousands of unary calls would overload the node.
@@ -412,15 +444,11 @@ func (l load) ask(ctx context.Context, ticket uint64, wait time.Duration) (_ rea
 	if !isUnary || errors.Is(err, ErrOverloaded) { // In a batch, it is repeated until the timeout.
 		request.Lease.WaitMs = 0
 		read := call{key: l.key, operation: getOperation(request)}
-		if err = l.execute(ctx, wait+patience, &read); err == nil {
+		if err = l.cluster.executeWithin(ctx, wait+patience, &read); err == nil {
 			r = read.result().GetGet()
 		}
 	}
-	found := reading{r.GetOutcome(), r.GetValue(), nil, r.GetLoadFailure(), r.GetTicket(), r.GetAwaitedLoad()}
-	if len(r.GetLeaseToken()) > 0 {
-		found.lease = &driver.LeaseAt{Token: r.LeaseToken, LeaseMs: r.LeaseMs, RecentlyChanged: r.RecentlyChanged}
-	}
-	return found, err
+	return readingOf(r), err
 }
 
 // withoutLease applies the nodes' rules to the callers in this process.
@@ -433,7 +461,7 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 	var queued *driver.LoadFailure
 	admit := func() bool {
 		if isInOutage && (!l.inLoader || l.needsPermit) {
-			l.freePermit, queued = l.origins.admit(l.key)
+			l.freePermit, queued = l.admit()
 		}
 		return queued == nil
 	}
@@ -471,8 +499,23 @@ func (l load) withoutLease(ctx context.Context, isInOutage bool) outcome {
 	return l.lead(ctx, nil, nil)
 }
 
+func (l load) admit() (free func(), queued *driver.LoadFailure) {
+	if part := l.options.part; part != nil {
+		return part.admit(l.key)
+	}
+	return l.origins.admit(l.key)
+}
+
+// beginWait lets the query go on without this key, if it is one of many.
+func (l load) beginWait() {
+	if part := l.options.part; part != nil {
+		part.decide()
+	}
+}
+
 // await reports whether done is closed within the limit, and before this caller's wait ends.
 func (l load) await(ctx context.Context, done <-chan struct{}, limit time.Duration) bool {
+	l.beginWait()
 	ctx, cancel := context.WithTimeout(ctx, min(limit, time.Until(l.waitEnds)))
 	defer cancel()
 	return await(ctx, done)
@@ -502,7 +545,11 @@ func (l load) stopWaiting(ctx context.Context) outcome {
 	case l.isImpatient:
 		return l.lead(ctx, nil, nil)
 	}
-	return outcome{err: kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v (Config.LoadTimeout)", l.timeout))}
+	return outcome{err: l.waitedTooLong()}
+}
+
+func (l *loads) waitedTooLong() error {
+	return kind(codes.DeadlineExceeded, "", fmt.Sprintf("no value was loaded within %v (Config.LoadTimeout)", l.timeout))
 }
 
 // refresh returns a new value if this caller has the lease and can load one. Otherwise it returns the cached one,
@@ -595,9 +642,10 @@ func (l load) runLoader(caller context.Context, lease *driver.LeaseAt, f *flight
 		l.finish(l.key, f, outcome{isAbandoned: true})
 		return outcome{err: ErrClosed}
 	}
-	if result.data, result.err = l.callLoader(watched); !result.hasReturned() {
+	if result.data, result.err = l.callLoader(watched, ctx); !result.hasReturned() {
 		result = l.failure(result.err)
 	}
+	result.isCollection = l.options.isCollection && result.err == nil
 	if markReturned(); l.freePermit != nil {
 		l.freePermit()
 	}
@@ -694,7 +742,8 @@ func (l load) releaseRequest(lease *driver.LeaseAt, stillLoading bool) *driver.R
 func (l load) release(ctx context.Context, lease *driver.LeaseAt, result outcome, stillLoading bool) outcome {
 	request := l.releaseRequest(lease, stillLoading)
 	if !result.isAbandoned {
-		if result.kind != answerError || l.options.inBackground || lease.Verify { // Otherwise its caller gets it.
+		// Its caller gets an answer, and a query logs once for all its keys.
+		if l.options.part == nil && (result.kind != answerError || l.options.inBackground || lease.Verify) {
 			l.cluster.log.WarnContext(ctx, "cacheservice: a loader failed", "error", result.err)
 		}
 		request.Error, request.ErrorKind, request.Tags = describe(result.err), result.kind, l.options.tags
@@ -707,10 +756,6 @@ func (l load) release(ctx context.Context, lease *driver.LeaseAt, result outcome
 
 // end stores the loader's result, or reports its failure or its verification.
 func (l load) end(ctx context.Context, lease *driver.LeaseAt, result outcome, took time.Duration) outcome {
-	request := l.options.request(l.key, result.data)
-	if l.options.hasTTL && l.options.ttl == 0 {
-		request.ExpiresByDefault = new(false)
-	}
 	switch _, isUnencodable := result.err.(*unencodable); {
 	case lease == nil:
 		if isUnencodable {
@@ -726,33 +771,60 @@ func (l load) end(ctx context.Context, lease *driver.LeaseAt, result outcome, to
 		return l.release(ctx, lease, result, false)
 	case lease.Verify:
 		return l.report(ctx, lease, result)
-	case result.err != nil:
-		request = &driver.SetRequest{Key: l.key, Absent: true, TtlSeconds: seconds(l.options.absentTTL), Tags: l.options.tags}
 	}
-	request.LeaseToken, request.LoadSeconds = lease.Token, seconds(took)
+	fill, hasValue := l.fill(result, lease.Token, took), result.err == nil
 	sentAt := l.clock.Add(1)
-	if response, err := l.cluster.run(ctx, setCall(request)); isTransient(err) {
-		go l.storeLater(ctx, lease, request, err)
-	} else if err != nil {
-		l.notStored(ctx, lease, err, !request.Absent)
-	} else if set := response.GetSet(); set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED ||
-		set.GetReason() == driver.NotStoredReason_NOT_STORED_REASON_NO_TTL {
+	switch err := l.cluster.execute(ctx, fill); {
+	case isTransient(err):
+		go l.storeLater(ctx, lease, fill, hasValue, err)
+	case err != nil:
+		l.notStored(ctx, lease, err, hasValue)
+	case fill.hasFilled():
 		result.storedAt = sentAt // The lease shows that nobody wrote the key during the load.
-	} else if !request.Absent {
+		if fill.isFill {
+			l.cluster.uncached.Stored(namespaceOf(l.key))
+		}
+	case hasValue:
 		l.cluster.countUncached(ctx, l.key, uncached.LostLease)
 	}
 	return result
 }
 
-// storeLater repeats a Set that has reached no node. Otherwise the key's callers would wait until the lease expires.
-func (l load) storeLater(ctx context.Context, lease *driver.LeaseAt, request *driver.SetRequest, err error) {
-	size := int64(len(request.Value) + len(request.Key))
+// fill returns the call that stores a loaded value, collection or absence.
+func (l load) fill(result outcome, token []byte, took time.Duration) *call {
+	if result.isCollection {
+		return l.collectionFill(result.data, token)
+	}
+	request := l.options.request(l.key, result.data)
+	if result.err != nil {
+		request = &driver.SetRequest{Key: l.key, Absent: true, TtlSeconds: seconds(l.options.absentTTL), Tags: l.options.tags}
+	} else if l.options.has(ttl) && l.options.ttl == 0 {
+		request.ExpiresByDefault = new(false)
+	}
+	request.LeaseToken, request.LoadSeconds = token, seconds(took)
+	return setCall(request)
+}
+
+// hasFilled reports whether the lease of a fill that has been executed was valid.
+func (c *call) hasFilled() bool {
+	if c.isFill {
+		_, response := chosen(c.result().GetCollection())
+		written, ok := response.(writeResponse)
+		return ok && written.GetState().GetOutcome() == pb.CollectionOutcome_COLLECTION_OUTCOME_DONE
+	}
+	set := c.result().GetSet()
+	return set.GetOutcome() == pb.SetOutcome_SET_OUTCOME_STORED || set.GetReason() == driver.NotStoredReason_NOT_STORED_REASON_NO_TTL
+}
+
+// storeLater repeats a fill that has reached no node. Otherwise the key's callers would wait until the lease expires.
+func (l load) storeLater(ctx context.Context, lease *driver.LeaseAt, fill *call, hasValue bool, err error) {
+	size := int64(len(fill.operation.GetSet().GetValue()) + fill.size + len(l.key))
 	defer l.unstoredBytes.Add(-size)
 	if l.unstoredBytes.Add(size) <= maxUnstoredBytes {
-		err = l.cluster.resend(ctx, l.key, setCall(request).operation)
+		err = l.cluster.resend(ctx, *fill)
 	}
 	if err != nil && l.life.Err() == nil {
-		l.notStored(ctx, lease, err, !request.Absent)
+		l.notStored(ctx, lease, err, hasValue)
 	}
 }
 
@@ -773,8 +845,9 @@ func describe(err error) string {
 	return cmp.Or(strings.ToValidUTF8(text[:min(len(text), maxFailureBytes)], ""), "unknown error")
 }
 
-func (l load) callLoader(watched *watchedContext) (data []byte, err error) {
-	ctx, span := startSpan(watched, "load")
+// callLoader gives the loader the first context. The second ends with it, and may be asked without heeding it.
+func (l load) callLoader(ctx, unwatched context.Context) (data []byte, err error) {
+	ctx, span := startSpan(ctx, "load")
 	defer span.end(&err)
 	defer func() {
 		if cause := recover(); cause != nil {
@@ -782,7 +855,7 @@ func (l load) callLoader(watched *watchedContext) (data []byte, err error) {
 			l.cluster.log.ErrorContext(ctx, err.Error(), "stack", string(debug.Stack()))
 		}
 	}()
-	if hasEnded(watched.Context) {
+	if hasEnded(unwatched) {
 		return nil, context.DeadlineExceeded
 	}
 	l.frame.isRunning.Store(true)

@@ -151,7 +151,7 @@ func (l *Lock) write(ctx context.Context) error {
 		}
 		validUntil := time.Now().Add(l.ttl - l.ttl/50) // The node's clock may run faster.
 		call := setCall(request)
-		call.renewal = l.token != 0
+		call.skipsAbandoned = l.token != 0
 		l.cluster.execute(ctx, call)
 		version, err := call.storedVersion()
 		switch {

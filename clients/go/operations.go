@@ -136,18 +136,18 @@ func (c *cluster) sendRelease(ctx context.Context, request *driver.ReleaseLeaseR
 	operation := releaseOperation(request)
 	result, err := c.run(ctx, &call{key: request.Key, operation: operation})
 	if request.ErrorKind == answerError && isOutage(err) {
-		go c.resend(ctx, request.Key, operation)
+		go c.resend(ctx, call{key: request.Key, operation: operation})
 	}
 	return result.GetRelease()
 }
 
 // resend sends an operation with a lease's token again while it meets an outage, and returns its last error.
-func (c *cluster) resend(ctx context.Context, key string, operation *driver.KeyOperation) (err error) {
+func (c *cluster) resend(ctx context.Context, first call) (err error) {
 	for _, pause := range repeatPauses {
 		if !sleep(c.life, pause) {
 			return ErrClosed
 		}
-		if err = c.execute(ctx, &call{key: key, operation: operation}); !isOutage(err) {
+		if err = c.execute(ctx, &call{key: first.key, operation: first.operation, isFill: first.isFill, size: first.size}); !isOutage(err) {
 			break
 		}
 	}

@@ -1,6 +1,7 @@
 package cacheservice
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"reflect"
@@ -152,6 +153,24 @@ func (s Scope) pattern(prefix string) (string, error) {
 		return prefix, nil
 	}
 	return s.tenant.stored(prefix, checkUnmarkedKey, spelling.MarkedPattern)
+}
+
+// scanPrefix returns what to scan for the keys that begin with the prefix. Without a colon, it has other tenants' too.
+func (s Scope) scanPrefix(prefix string) (string, error) {
+	if s.tenant == nil {
+		return strings.Clone(prefix), nil
+	}
+	stored, err := s.Key(cmp.Or(prefix, "@")) // The empty prefix needs a tenant too, and no shared one has that sign.
+	if !strings.Contains(prefix, ":") {
+		stored = prefix
+	}
+	return strings.Clone(stored), err
+}
+
+// owns reports whether a stored key is the tenant's, or else begins with the shared prefix that was scanned.
+func (s Scope) owns(stored, prefix string) bool {
+	return s.tenant == nil || s.tenant.isShared(prefix) && !spelling.IsMarked(stored) ||
+		!s.tenant.isShared(prefix) && spelling.MarkedKey(spelling.CallerKey(stored), s.tenant.mark) == stored
 }
 
 // callerKey undoes Key.

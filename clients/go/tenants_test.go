@@ -85,14 +85,17 @@ func TestNoCallReachesAnEntryWithoutATenant(t *testing.T) {
 	for _, each := range []any{
 		f.key, []string{f.key}, map[string][]byte{f.key: nil}, time.Hour, Limit{Rate: 1, Period: time.Hour},
 		Loader[[]byte](func(context.Context) ([]byte, error) { return nil, ErrNotFound }),
+		ManyLoader[[]byte](func(context.Context, []string) (map[string][]byte, error) { return nil, nil }),
 	} {
 		arguments[reflect.TypeOf(each)] = each
 	}
-	outcomes := map[string]error{"Get": ErrCacheMiss, "Lookup": ErrCacheMiss, "GetMany": nil, "GetOrLoad": ErrNotFound}
+	outcomes := map[string]error{"Get": ErrCacheMiss, "Lookup": ErrCacheMiss, "GetMany": nil, "GetOrLoad": ErrNotFound, "GetOrLoadMany": nil}
+	// These need no tenant, or return a handle or an iterator, which clients/conformance tests without one.
+	exempt := strings.Fields("Lock TryLock InvalidateTenant SetStored Publish Subscribe Hash List Scan")
 	client, called := reflect.ValueOf(f.client), 0
 	for i := range client.NumMethod() {
 		name, method := client.Type().Method(i).Name, client.Method(i)
-		if method.Type().NumIn() == 0 || slices.Contains([]string{"Lock", "TryLock", "InvalidateTenant", "SetStored"}, name) {
+		if method.Type().NumIn() == 0 || slices.Contains(exempt, name) {
 			continue
 		}
 		in, call := []reflect.Value{reflect.ValueOf(f.ctx)}, method.Call

@@ -38,6 +38,8 @@ func asBatch(f *driver.FlatRequest) (*driver.ExchangeRequest, error) {
 	case driver.FlatKind_FLAT_KIND_KEY_RPC:
 		tag := protowire.AppendTag(nil, protowire.Number(f.GetFirst()), protowire.BytesType)
 		return batch, proto.Unmarshal(protowire.AppendBytes(tag, f.Value), operation)
+	case driver.FlatKind_FLAT_KIND_COLLECTION_RPC, driver.FlatKind_FLAT_KIND_HASH_GET, driver.FlatKind_FLAT_KIND_HASH_SET:
+		operation.Operation = &driver.KeyOperation_Collection{}
 	default:
 		return nil, invalid("the fake does not know " + f.GetKind().String())
 	}

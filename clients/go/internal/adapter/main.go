@@ -34,14 +34,18 @@ type request struct {
 	Op, Key, Tag, Prefix, Token            string
 	Targets, Keys, Tags                    []string
 	Value                                  json.RawMessage
-	Values                                 map[string]json.RawMessage
+	Values                                 json.RawMessage // An object, or in a scan a boolean.
 	Error                                  *string
 	To, Nested, Read, Name                 string
 	Tenant, Becomes                        string
 	Wait, Background, Message, Unencodable bool
 	Deaf, Hold                             bool
 
-	Delta         int64   `json:"delta,string"`
+	collectionArguments
+	Topic        string
+	Subscription int
+
+	Delta         json.Number
 	IfVersion     *uint64 `json:"if_version,string"`
 	IfAbsent      bool    `json:"if_absent"`
 	IfPresent     bool    `json:"if_present"`
@@ -146,9 +150,9 @@ type hiddenDeadline struct{ context.Context }
 func (hiddenDeadline) Deadline() (time.Time, bool) { return time.Time{}, false }
 
 type adapter struct {
-	client                  atomic.Pointer[cacheservice.Client]
-	cancels, loaders, locks sync.Map
-	output                  sync.Mutex
+	client                                 atomic.Pointer[cacheservice.Client]
+	cancels, loaders, locks, subscriptions sync.Map
+	output                                 sync.Mutex
 }
 
 func main() {
@@ -170,6 +174,9 @@ func main() {
 			case err == cacheservice.ErrCacheMiss, errors.Is(err, cacheservice.ErrNotFound), err == cacheservice.ErrConflict, err == cacheservice.ErrLockBusy:
 				a.write(map[string]any{"id": r.ID})
 			default:
+				if own, ok := errors.AsType[loaderError](err); ok {
+					err = own
+				}
 				a.write(map[string]any{"id": r.ID, "error": reason(err), "message": err.Error()})
 			}
 		}()
@@ -187,6 +194,9 @@ func (a *adapter) write(message map[string]any) {
 func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 	client := a.client.Load()
 	cache := cacheservice.Typed[json.RawMessage](client)
+	if strings.Contains(r.Op, ".") {
+		return a.onCollection(ctx, r)
+	}
 	switch r.Op {
 	case "open":
 		return nil, a.open(r)
@@ -205,12 +215,12 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 	case "touch":
 		return cache.Touch(ctx, r.Key, ms(*r.TTL))
 	case "increment":
-		sum, err := client.Increment(ctx, r.Key, r.Delta, 0)
+		sum, err := client.Increment(ctx, r.Key, must(r.Delta.Int64()), 0)
 		return fmt.Sprint(sum), err
 	case "get_many":
 		return cache.GetMany(ctx, r.Keys...)
 	case "set_many":
-		return nil, cache.SetMany(ctx, r.Values, r.options()...)
+		return nil, cache.SetMany(ctx, parse[object](r.Values), r.options()...)
 	case "delete_many":
 		return cache.DeleteMany(ctx, r.Keys...)
 	case "invalidate_tag":
@@ -277,6 +287,37 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 			return string(value), nil
 		}
 		return value, err
+	case "get_or_load_many":
+		return cache.GetOrLoadMany(ctx, r.Keys, func(ctx context.Context, keys []string) (object, error) {
+			return loaderOf[object](a, r.ID, keys...)(ctx)
+		}, r.options()...)
+	case "scan":
+		var options []cacheservice.Option
+		if string(r.Values) == "true" {
+			options = append(options, cacheservice.WithValues())
+		}
+		return collect(cache.Scan(ctx, r.Prefix, options...), func(e cacheservice.EntryInfo[json.RawMessage]) any {
+			return map[string]any{
+				"key": e.Key, "value": e.Value, "version": fmt.Sprint(e.Version), "expires": e.TTL+e.Expired > 0,
+				"tags": list(e.Tags), "absent": e.Absent, "collection": e.Collection,
+			}
+		})
+	case "publish":
+		return cache.Publish(ctx, r.Topic, r.Value)
+	case "subscribe":
+		subscription, err := cache.Subscribe(ctx, r.Topic)
+		a.subscriptions.Store(r.ID, subscription)
+		return nil, err
+	case "receive":
+		for value, err := range a.subscription(r).Messages(ctx) {
+			if gap, ok := errors.AsType[*cacheservice.TopicGap](err); ok {
+				return map[string]any{"lost": gap.Lost}, nil
+			}
+			return map[string]any{"value": value}, err
+		}
+		return nil, nil
+	case "unsubscribe":
+		return nil, a.subscription(r).Close()
 	case "loaded":
 		if loader, ok := a.loaders.LoadAndDelete(r.Call); ok {
 			loader.(chan request) <- r
@@ -289,6 +330,11 @@ func (a *adapter) execute(ctx context.Context, r request) (any, error) {
 		return nil, nil
 	}
 	panic("unknown op " + r.Op)
+}
+
+func (a *adapter) subscription(r request) *cacheservice.Subscription[json.RawMessage] {
+	subscription, _ := a.subscriptions.Load(r.Subscription)
+	return subscription.(*cacheservice.Subscription[json.RawMessage])
 }
 
 func (a *adapter) open(r request) error {
@@ -338,10 +384,10 @@ func copyValue[T any](ctx context.Context, cache cacheservice.Cache[T], r reques
 	return err
 }
 
-func (a *adapter) load(ctx context.Context, cache cacheservice.Cache[json.RawMessage], id int) (json.RawMessage, error) {
+func (a *adapter) load(ctx context.Context, cache cacheservice.Cache[json.RawMessage], id int, keys ...string) (json.RawMessage, error) {
 	loaded := make(chan request, 1)
 	a.loaders.Store(id, loaded)
-	a.write(map[string]any{"id": id, "event": "load", "recently_changed": cacheservice.RecentlyChanged(ctx)})
+	a.write(map[string]any{"id": id, "event": "load", "recently_changed": cacheservice.RecentlyChanged(ctx), "keys": list(keys)})
 	defer context.AfterFunc(ctx, func() { a.write(map[string]any{"id": id, "event": "stop"}) })()
 	r := <-loaded
 	if r.Becomes != "" {
@@ -392,13 +438,13 @@ func (r request) options() []cacheservice.Option {
 	if r.IfVersion != nil {
 		options = append(options, cacheservice.IfVersion(*r.IfVersion))
 	}
-	return options
+	return append(options, r.collectionOptions()...)
 }
 
 func reason(err error) string {
-	var failure *cacheservice.Error
-	switch {
-	case errors.As(err, &loaderError{}):
+	failure, isFailure := errors.AsType[*cacheservice.Error](err)
+	switch _, isLoaders := errors.AsType[loaderError](err); {
+	case isLoaders:
 		return "LOADER_ERROR"
 	case errors.Is(err, cacheservice.ErrUndecodable):
 		return "UNDECODABLE_VALUE"
@@ -412,7 +458,7 @@ func reason(err error) string {
 		return "ORIGIN_BUSY"
 	case errors.Is(err, context.DeadlineExceeded):
 		return "DEADLINE_EXCEEDED"
-	case errors.As(err, &failure):
+	case isFailure:
 		return cmp.Or(failure.Reason, "UNAVAILABLE")
 	}
 	return "UNAVAILABLE"

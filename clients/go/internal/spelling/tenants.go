@@ -66,6 +66,14 @@ func CallerKey(stored string) string {
 	return stored[:strings.LastIndex(stored, Mark)]
 }
 
+// CallerTag returns a stored tag as its caller has named it, unless it was shortened.
+func CallerTag(stored string) string {
+	if tag, tenant, isMarked := strings.CutLast(stored, Mark); isMarked && !strings.Contains(tenant, "#") {
+		return tag
+	}
+	return stored
+}
+
 // HasPrefix reports whether a key begins with the prefix, as it is stored or as its caller has named it.
 func HasPrefix(stored, prefix string) bool {
 	if strings.HasPrefix(stored, prefix) {
