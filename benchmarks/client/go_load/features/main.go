@@ -25,7 +25,10 @@ const (
 	page   = 1_000 // Of a scan.
 )
 
-var smallValue = bytes.Repeat([]byte("x"), 100)
+var (
+	smallValue = bytes.Repeat([]byte("x"), 100)
+	five       = []string{"member00000", "member00004", "member00008", "member00012", "member00016"}
+)
 
 // An input is what a call works on. Only the features on many keys have keys and entries.
 type input struct {
@@ -35,6 +38,9 @@ type input struct {
 	keys    []string
 	entries map[string][]byte
 }
+
+// twin returns another key with the same owner.
+func (in *input) twin() string { return "{" + in.key + "}:twin" }
 
 // A call returns how many items it has read or changed.
 type call func(ctx context.Context, in *input) int
@@ -66,7 +72,7 @@ func inputs(feature string, size, keyLength, count int) []input {
 	all, value := make([]input, count), bytes.Repeat([]byte("x"), size)
 	for number := range all {
 		in := input{key: fmt.Sprintf("user:%0*d", keyLength-5, number), size: size, value: value, entries: map[string][]byte{}}
-		for each := 0; strings.HasSuffix(feature, "_many") && each < size; each++ {
+		for each := 0; strings.HasSuffix(feature, "_many") && !strings.Contains(feature, ".") && each < size; each++ {
 			in.keys = append(in.keys, fmt.Sprint(in.key, ":", each))
 			in.entries[in.keys[each]] = smallValue
 		}

@@ -29,7 +29,10 @@ func peerCalls(address, gcra, unlock string) map[string]call {
 			}
 		}
 	}
-	return map[string]call{
+	present := func(result rueidis.RedisResult) int {
+		return count(must(result.AsStrSlice()), func(value string) bool { return value != "" })
+	}
+	calls := map[string]call{
 		"get": get,
 		"set": set,
 		"set, if absent": func(ctx context.Context, in *input) int {
@@ -50,9 +53,7 @@ func peerCalls(address, gcra, unlock string) map[string]call {
 		"get_or_load, a miss": func(ctx context.Context, in *input) int {
 			return one(rueidis.IsRedisNil(do(ctx, "GET", in.key).Error())) * set(ctx, in) * in.size
 		},
-		"get_many": func(ctx context.Context, in *input) int {
-			return count(must(do(ctx, "MGET", in.keys...).AsStrSlice()), func(value string) bool { return value != "" })
-		},
+		"get_many": func(ctx context.Context, in *input) int { return present(do(ctx, "MGET", in.keys...)) },
 		"set_many": func(ctx context.Context, in *input) int {
 			pairs := r.B().Mset().KeyValue()
 			for _, key := range in.keys {
@@ -95,5 +96,47 @@ func peerCalls(address, gcra, unlock string) map[string]call {
 		"sorted_set.range": func(ctx context.Context, in *input) int {
 			return length(do(ctx, "ZRANGE", in.key, "0", strconv.Itoa(in.size/2-1), "WITHSCORES"))
 		},
+		"hash.get_many": func(ctx context.Context, in *input) int {
+			return present(do(ctx, "HMGET", append([]string{in.key}, five...)...))
+		},
+		"hash.incr":                 func(ctx context.Context, in *input) int { return one(number(do(ctx, "HINCRBY", in.key, "n", "1")) > 0) },
+		"hash.remove":               func(ctx context.Context, in *input) int { return number(do(ctx, "HDEL", in.key, member)) },
+		"hash.size":                 func(ctx context.Context, in *input) int { return number(do(ctx, "HLEN", in.key)) },
+		"list.get_or_load":          func(ctx context.Context, in *input) int { return length(do(ctx, "LRANGE", in.key, "0", "9")) },
+		"list.size":                 func(ctx context.Context, in *input) int { return number(do(ctx, "LLEN", in.key)) },
+		"unsorted_set.remove":       func(ctx context.Context, in *input) int { return number(do(ctx, "SREM", in.key, member)) },
+		"unsorted_set.random":       func(ctx context.Context, in *input) int { return length(do(ctx, "SRANDMEMBER", in.key, "1")) },
+		"unsorted_set.union":        func(ctx context.Context, in *input) int { return length(do(ctx, "SUNION", in.key, in.twin())) },
+		"unsorted_set.intersection": func(ctx context.Context, in *input) int { return length(do(ctx, "SINTER", in.key, in.twin())) },
+		"unsorted_set.size":         func(ctx context.Context, in *input) int { return number(do(ctx, "SCARD", in.key)) },
+		"sorted_set.remove":         func(ctx context.Context, in *input) int { return number(do(ctx, "ZREM", in.key, member)) },
+		"sorted_set.remove_ranks":   func(ctx context.Context, in *input) int { return number(do(ctx, "ZREMRANGEBYRANK", in.key, "0", "4")) },
+		"sorted_set.remove_scores":  func(ctx context.Context, in *input) int { return number(do(ctx, "ZREMRANGEBYSCORE", in.key, "0", "4")) },
+		"sorted_set.range_by_score": func(ctx context.Context, in *input) int {
+			return length(do(ctx, "ZRANGEBYSCORE", in.key, "5", "14", "WITHSCORES"))
+		},
+		"sorted_set.get_or_load": func(ctx context.Context, in *input) int {
+			return length(do(ctx, "ZRANGE", in.key, "0", "9", "WITHSCORES"))
+		},
+		"sorted_set.scores": func(ctx context.Context, in *input) int {
+			return one(must(do(ctx, "ZSCORE", in.key, member).AsFloat64()) == 10)
+		},
+		"sorted_set.rank":  func(ctx context.Context, in *input) int { return one(number(do(ctx, "ZRANK", in.key, member)) == 10) },
+		"sorted_set.count": func(ctx context.Context, in *input) int { return number(do(ctx, "ZCOUNT", in.key, "5", "14")) },
+		"sorted_set.size":  func(ctx context.Context, in *input) int { return number(do(ctx, "ZCARD", in.key)) },
+		"unsorted_set.contains_many": func(ctx context.Context, in *input) int {
+			found := must(do(ctx, "SMISMEMBER", append([]string{in.key}, five...)...).AsIntSlice())
+			return count(found, func(each int64) bool { return each == 1 })
+		},
+		"sorted_set.entries": func(ctx context.Context, in *input) int {
+			keys := must(do(ctx, "ZREVRANGE", in.key, "0", "9").AsStrSlice())
+			for index, each := range keys {
+				keys[index] = in.key + each
+			}
+			return present(do(ctx, "MGET", keys...))
+		},
 	}
+	calls["get_or_load_many"], calls["hash.get_or_load"] = calls["get_many"], calls["hash.all"]
+	calls["unsorted_set.get_or_load"] = calls["unsorted_set.members"]
+	return calls
 }
