@@ -1,4 +1,4 @@
-"""A workload with every kind of collection, waiting pops and topics, which checks all results."""
+"""A workload with collections, waiting pops, topics and deletions, which checks all results."""
 
 import asyncio
 from contextlib import suppress
@@ -41,9 +41,10 @@ class Shop:
         """Makes calls until the fault has happened, and then each call once more."""
 
         async def work(index: int) -> None:
-            while not fault.done():
-                await self._change_collections(index)
-            await self._change_collections(index)
+            is_last = False
+            while not is_last:
+                is_last = fault.done()
+                await asyncio.gather(self._change_collections(index), self._claim_tokens())
             # Not earlier: after a message that is lost in flight, writes wait for half of the timeout.
             await self._publish(index, 1)
 
@@ -78,6 +79,14 @@ class Shop:
         assert await self._call("unsorted_set.members", key=f"{key}:s") == ["a"]
         feed = {"prefix": "post:", "first": 0, "count": 5, "highest_first": True}
         assert await self._call("sorted_set.entries", key=f"{key}:z", **feed) == [[str(index), index]]
+
+    async def _claim_tokens(self) -> None:
+        """A deletion that is retried must still report the entries that it has removed."""
+        tokens = [f"token:{next(self._names)}" for _ in range(2 * SPREAD)]
+        await self._call("set_many", values=dict.fromkeys(tokens, 1))
+        claims = [self._call("delete", key=token) for token in tokens[:SPREAD]]
+        claims.append(self._call("delete_many", keys=tokens[SPREAD:]))
+        assert await asyncio.gather(*claims) == [True] * SPREAD + [SPREAD]
 
     async def _publish(self, index: int, message: int) -> None:
         try:

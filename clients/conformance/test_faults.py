@@ -79,6 +79,8 @@ async def test_a_write_happens_once_despite_a_lost(
     assert await interrupted("set", value=1, if_absent=True)
     assert int(await interrupted("set", value=2)) == (await node.raw.lookup(f"{key}:set")).version
     assert await interrupted("delete", if_version=str((await node.raw.set(f"{key}:delete", b"1")).version))
+    await node.raw.set(f"{key}:delete", b"1")
+    assert await interrupted("delete")
     assert await interrupted("rate_limit", limit=1, period_ms=3_600_000) == {"allowed": True, "remaining": 0}
 
 
@@ -203,7 +205,9 @@ async def other_loader(_: str) -> bytes:
 async def test_a_delayed_write_does_not_follow_a_later_one(
     adapters: list[Adapter], node: ProxiedNode, key: str, fate: str, later: str
 ) -> None:
-    async def play(adapter: Adapter, key: str) -> bytes | None:
+    async def play(adapter: Adapter, key: str, fate: str = fate, later: str = later) -> bytes | None:
+        if adapter.language == "java":  # Its writes cannot be cancelled, and so are always retried.
+            fate, later = "retried", later.removesuffix("_other")
         async with adapter.opened(node.address) as client:
             await learn_clock(client)
             intercepted = node.proxy.intercept(key)
@@ -375,7 +379,7 @@ async def test_no_call_fails_while_a_node_is(
             print(f"\n{fault.__name__}, {each.client}: {calls}, slowest {max(each.seconds):.2f} s", end="")
 
 
-async def test_collections_and_topics_go_on_while_a_node_is_killed(
+async def test_collections_topics_and_deletions_survive_a_killed_node(
     adapters: list[Adapter], processes: ProcessCluster
 ) -> None:
     async with AsyncExitStack() as stack:

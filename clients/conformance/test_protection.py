@@ -200,7 +200,7 @@ async def test_a_permit_is_taken_in_the_name_of_its_client(
         return begin_load(self, key, token, query, name, *others)
 
     monkeypatch.setattr(NodeOrigin, "begin", note)
-    while len(names) < 20:  # Java's first calls are unary.
+    while len(names) < 20:
         await end(client, await begin(client, "users", 1), value=1)
     assert all(names)
 
@@ -211,16 +211,14 @@ async def until_the_queue_stands(client: Client) -> None:
             break
 
 
-async def test_a_batch_is_one_load(raw: Client) -> None:
-    """Only Python loads batches."""
-
-    async def load_all(missing: list[str]) -> dict[str, bytes]:
-        assert missing == keys
-        assert (await ask_for_lease(raw, new_key("users"))).load_failure.may_wait
-        return dict.fromkeys(missing, b"1")
-
-    keys = [new_key(name) for name in ("users", "orders") * 3]
-    assert len(await raw.get_or_load_many(keys, load_all)) == len(keys)
+async def test_a_batch_is_one_load(client: Adapter, raw: Client) -> None:
+    values = {new_key(name): 1 for name in ("users", "orders") * 3}
+    call = client("get_or_load_many", keys=list(values))
+    await client.next_load()
+    assert sorted(client.asked_keys) == sorted(values)
+    assert (await ask_for_lease(raw, new_key("users"))).load_failure.may_wait
+    await end(client, [call], value=values)
+    assert await call == values
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
