@@ -1,7 +1,8 @@
 .DEFAULT_GOAL := help
-PYTHON ?= python3
+# With NEWEST=1, a target uses Python 3.15 and an environment of its own.
+PYTHON ?= $(if $(NEWEST),build/python/bin/python,python3)
 BASE_PORT ?= 7700
-VENV := .venv
+VENV := $(if $(NEWEST),build/venv-newest,.venv)
 BIN := $(VENV)/bin
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
@@ -9,6 +10,7 @@ REPORT = $@
 PYTEST = $(BIN)/python -m pytest --quiet --durations 10 --junit-xml="$(CURDIR)/build/reports/$(REPORT).xml" --dist worksteal --numprocesses
 # Tests use a build without the C compiler's optimisations, which take most of the time to compile.
 BUILD := build/$(if $(SOAK),compiled,unoptimised)
+CORE_TESTS = $(shell grep ^tests tests/core.txt)
 FAST_TESTS := tests/unit tests/simulation tests/faults tests/fuzz benchmarks/tests/test_features.py
 COMPILED_TESTS := $(addprefix tests/unit/,client contracts frontends node persistence resp rpc server store test_clock.py test_ring.py) tests/e2e/cli/test_simulate.py tests/e2e/resp/test_against_valkey.py tests/e2e/importers/test_rdb.py tests/e2e/importers/test_redis_dump.py
 # These never wait for a real clock, so they pass with any share of a core.
@@ -43,36 +45,40 @@ demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for
 demo-grpc: $(VENV)/test ## Cache a small gRPC service by declaring it in its proto file, and call it with grpcurl
 	@PATH="$$PATH:$(CURDIR)/.tools" $(BIN)/python clients/examples/grpc_service/demo.py
 test: lint arch core ## Check style and imports, and test the core and each feature's main path (a minute)
-# The steps of test-all and of CI, which runs the untimed ones beside the timed ones.
-STEPS_first := test breaking newest
-STEPS_untimed := types $(BUILD)/made models
-STEPS_timed := network slow java
-STEPS_last := compiled alone
+# The steps of test-all and of CI after `make test`. CI runs the untimed ones beside the timed ones and `compiled`.
+STEPS_first := newest breaking
+STEPS_build := $(BUILD)/made
+STEPS_untimed := models
+STEPS_timed := types network java slow
+STEPS_compiled := compiled
+STEPS_last := alone
 steps-%: FORCE
 	@echo $(STEPS_$*)
-test-all: $(STEPS_first) $(STEPS_untimed) $(STEPS_timed) $(STEPS_last) ## Run all checks and tests (about 30 minutes on two cores; SOAK=1 makes the same tests longer)
+test-all: ## Run all checks and tests (about 45 minutes on two cores; SOAK=1 makes the same tests longer)
+	$(MAKE) test NEWEST=1
+	$(MAKE) $(foreach part,first build untimed timed compiled last,$(STEPS_$(part)))
 
 # The order of sets, and the places of keys in a store, depend on the hashes of strings.
 core unit compiled models slow network alone simulate: export PYTHONHASHSEED ?= $(if $(SOAK),random,0)
 core: $(VENV)/test # Run the fast tests that tests/core.txt lists
-	$(PYTEST) 2 -m "not slow and not simulation" $$(grep ^tests tests/core.txt)
+	$(PYTEST) 2 -m "not slow and not simulation" $(CORE_TESTS)
 unit: $(VENV)/test # Run all fast tests (three minutes)
-	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS)
-newest: build/python # Run the fast tests on Python 3.15 (needs micromamba)
-	$(MAKE) unit REPORT=$@ VENV=build/venv-newest PYTHON=build/python/bin/python
-compiled: $(BUILD)/made .tools/done # Compile the hot path (needs a C compiler), and run its fast and slow tests
+	$(PYTEST) 3 -m "not slow and not simulation" $(FAST_TESTS) $(IGNORED:%=--ignore=%)
+newest: # Run the fast tests that `make test NEWEST=1` leaves out, on Python 3.15 (needs micromamba)
+	@$(MAKE) unit NEWEST=1 REPORT=$@ IGNORED="$(CORE_TESTS)"
+compiled: $(BUILD)/made .venv-proto/done .tools/done # Compile the hot path (needs a C compiler), and run its fast and slow tests
 	cd $(BUILD) && EXAMPLES=full "$(CURDIR)"/$(PYTEST) 3 $(if $(SOAK),--dist loadgroup) -m "not simulation" $(COMPILED_TESTS)
 models: $(VENV)/dev # Run the model checker, the slow simulations, and a sample of `make simulate`
 	EXAMPLES=full $(PYTEST) 2 -m "(slow or hypothesis) and not simulation or sampled" --timeout 1500 $(MODEL_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done # Run the tests of the other folders, among them the end-to-end tests
 	EXAMPLES=full $(PYTEST) 4 -m "not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
-java: $(VENV)/dev # Lint and test clients/java, and run the conformance tests against it (needs Maven and Go)
+java: $(VENV)/dev .venv-proto/done .tools/done # Lint and test clients/java, and run the conformance tests against it (needs Maven and Go)
 	cd clients/java && mvn --batch-mode --no-transfer-progress spotless:check checkstyle:check
 	cd clients/java && mvn --batch-mode --quiet test dependency:build-classpath -Dmdep.outputFile=target/class-path.txt -Dpython="$(abspath $(BIN))/python"
 	$(BIN)/python -m pytest --quiet tests/e2e/languages/test_plain_callers.py -k java
 	ADAPTERS=java SERVERS=java $(PYTEST) 3 clients/conformance --timeout 600
 	ADAPTERS=python,java SERVERS=python,go,java $(subst $(REPORT).xml,$(REPORT)-shared.xml,$(PYTEST)) 0 clients/conformance -k "languages or 300_callers or servers"
-network: $(VENV)/dev .tools/done # Run the tests with network faults and pods (needs root)
+network: $(VENV)/dev .venv-proto/done .tools/done # Run the tests with network faults and pods (needs root)
 	$(PYTEST) 3 -m "network and not alone" $(call marked,network)
 alone: $(VENV)/dev .tools/done # Run the tests that need an otherwise idle machine (needs root)
 	$(PYTEST) 0 -m alone $(call marked,alone)
@@ -140,7 +146,7 @@ tools: .tools/done # Install programs for the end-to-end tests (needs micromamba
 clean: ## Remove everything that these targets have made
 	rm -rf .venv .venv-proto .tools build .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
 
-$(VENV)/made:
+$(VENV)/made: | $(if $(NEWEST),build/python)
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 14) or sys.exit("cacheservice needs Python 3.14 or later, but %s is %s. Name another one: make run PYTHON=python3.15" % (sys.executable, sys.version.split()[0]))'
 	$(PYTHON) -m venv $(VENV) || { rm -rf $(VENV); exit 1; }
 	$(PIP) uv==0.14.1; touch $@

@@ -14,8 +14,20 @@ concurrency:
 
 jobs:
   test:
+    name: ${{ matrix.steps }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # Arguments of make. Together they are `make test-all`.
+        steps:
+          - test newest breaking NEWEST=1
+          - types compiled
+          - models
+          - network alone
+          - java
+          - slow
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 30
     # The tests of network faults and pods need root, namespaces and Debian's packages.
     container:
       image: python:3.14-bookworm
@@ -34,9 +46,15 @@ jobs:
         with:
           distribution: temurin
           java-version: "25"
+      - name: Install Maven, because Debian's is too old
+        run: |
+          curl --fail --silent --show-error "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$VERSION/apache-maven-$VERSION-bin.tar.gz" | tar -xz -C /opt
+          echo "/opt/apache-maven-$VERSION/bin" >> "$GITHUB_PATH"
+        env:
+          VERSION: 3.10.3
       - uses: actions/setup-node@v6
         with:
           node-version: "26"
       - uses: mamba-org/setup-micromamba@v2
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.steps }}
