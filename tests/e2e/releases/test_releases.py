@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from cacheservice.persistence import intent_log
 from tests.e2e.releases import ARCHIVES, check, records, start
 
 WITHOUT_RECORDS = ("776b0c3a", "56727c50")
@@ -34,7 +35,11 @@ def test_each_release_has_an_archive(pytestconfig):
 @pytest.mark.parametrize("end", ["stopped", "crashed"])
 def test_a_data_folder_opens(stored, end):
     folder, check_contents = stored
-    # The log of write intents is only trusted until its machine restarts.
+    # A log of write intents that was not closed is only trusted in the boot that has written it.
+    for path in (folder / "crashed").rglob("intents"):
+        data = bytearray(path.read_bytes())
+        data[intent_log._BOOT] = intent_log._boot()
+        path.write_bytes(data)
     with start(folder / end, restore_after_crash=end == "crashed") as cluster:
         check_contents(cluster)
 
