@@ -41,17 +41,19 @@ def git(*arguments: str) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, check=False)
 
 
-@pytest.fixture
-def baseline(tmp_path: Path) -> Path:
-    """A folder with the package of the baseline commit."""
+@pytest.fixture(scope="module")
+def baseline(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with the package of the baseline commit. Tests share it, and so its bytecode."""
     if git("rev-parse", "--is-shallow-repository").stdout.strip() != b"false":
         pytest.skip("needs a clone with the whole history")
     if git("merge-base", "--is-ancestor", BASELINE, "HEAD").returncode:
         pytest.fail(f"the baseline {BASELINE} is not in the history of HEAD")
-    folder = tmp_path / "baseline"
-    folder.mkdir()
+    folder = tmp_path_factory.mktemp("baseline")
     packed = git("archive", BASELINE, "cacheservice").stdout
     subprocess.run(["tar", "--extract", "--directory", folder], input=packed, check=True)
+    # Otherwise its nodes would report the version of the installed package.
+    (folder / "cacheservice.dist-info").mkdir()
+    (folder / "cacheservice.dist-info/METADATA").write_text("Name: cacheservice\nVersion: 0.0.0\n")
     return folder
 
 
@@ -101,7 +103,8 @@ async def test_a_rolling_update_and_its_rollback_are_not_noticed(tmp_path: Path,
             for node in cluster.running:
                 assert node.stop() == 0
                 assert "(restart_seconds)" in node.log.read_text()
-                cluster.add(node.node_id, source=source)
+                members = cluster.add(node.node_id, source=source).topology().members
+                assert len({each.version for each in members}) == (1 if node.node_id == "n3" else 2)
             cluster.wait_converged()
             check(cluster, FILLED)
 
