@@ -49,9 +49,10 @@ def test_the_program_uses_every_public_method() -> None:
         assert own - used - INTERNAL == set(), kind
 
 
-def test_the_program_gets_the_types_that_it_asserts(tmp_path):
+def test_the_program_gets_the_types_that_it_asserts():
     pytest.importorskip("mypy")
-    command = [sys.executable, "-m", "mypy", "--cache-dir", tmp_path, "--follow-imports", "silent", PROGRAM]
+    # With the options of `make types`, so that mypy finds the package in its cache.
+    command = [sys.executable, "-m", "mypy", PROGRAM]
     checked = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
