@@ -13,28 +13,34 @@ type abandoned struct {
 	repeats atomic.Int32                  // How many of them are invalidations that must be repeated.
 
 	mutex     sync.Mutex
-	writers   []*writer     // The calls in progress that can be cancelled.
-	cancelled []*writer     // Those that the last scan has found cancelled.
-	scans     atomic.Uint64 // How many scans have begun.
+	writers   []*writer       // The calls in progress that can be cancelled.
+	spare     []*writer       // Saves each write an allocation.
+	cancelled []chan struct{} // The field returned of those that the last scan has found cancelled.
+	scans     atomic.Uint64   // How many scans have begun.
 }
 
 // writer is a call that writes or invalidates. If it is cancelled, it adds its attempts only when its goroutine runs
 // again, and whoever has cancelled it may write before that.
 type writer struct {
 	done     <-chan struct{} // Of the caller's context.
-	returned chan struct{}
-	index    int // In writers.
+	returned chan struct{}   // Nil until a scan has found it cancelled.
+	index    int             // In writers.
 }
 
 // enter registers a call before its first attempt. It returns nil if the caller cannot cancel it.
-func (a *abandoned) enter(caller context.Context) *writer {
+func (a *abandoned) enter(caller context.Context) (w *writer) {
 	if caller.Done() == nil {
 		return nil
 	}
-	w := &writer{done: caller.Done(), returned: make(chan struct{})}
+	done := caller.Done()
 	a.mutex.Lock()
 	defer a.mutex.Unlock()
-	w.index, a.writers = len(a.writers), append(a.writers, w)
+	if last := len(a.spare) - 1; last >= 0 {
+		w, a.spare = a.spare[last], a.spare[:last]
+	} else {
+		w = new(writer)
+	}
+	w.done, w.index, a.writers = done, len(a.writers), append(a.writers, w)
 	return w
 }
 
@@ -43,18 +49,22 @@ func (a *abandoned) leave(w *writer) {
 	if w == nil {
 		return
 	}
-	close(w.returned)
 	a.mutex.Lock()
 	defer a.mutex.Unlock()
+	if w.returned != nil {
+		close(w.returned)
+	}
 	last := len(a.writers) - 1
 	a.writers[last].index = w.index
 	a.writers[w.index], a.writers[last] = a.writers[last], nil
-	a.writers = a.writers[:last]
+	if a.writers, *w = a.writers[:last], (writer{}); len(a.spare) < maxBatchRows {
+		a.spare = append(a.spare, w)
+	}
 }
 
-// cancelledWriters returns the calls that were cancelled and have not returned. Callers that wait for the mutex
-// together share one scan.
-func (a *abandoned) cancelledWriters() []*writer {
+// cancelledWriters returns a channel for each call that was cancelled and has not returned.
+// Callers that wait for the mutex together share one scan.
+func (a *abandoned) cancelledWriters() []chan struct{} {
 	before := a.scans.Load()
 	a.mutex.Lock()
 	defer a.mutex.Unlock()
@@ -63,7 +73,10 @@ func (a *abandoned) cancelledWriters() []*writer {
 		for _, w := range a.writers {
 			select {
 			case <-w.done:
-				a.cancelled = append(a.cancelled, w)
+				if w.returned == nil {
+					w.returned = make(chan struct{})
+				}
+				a.cancelled = append(a.cancelled, w.returned)
 			default:
 			}
 		}
@@ -86,8 +99,8 @@ func (a *abandoned) add(waitForEnd func()) {
 
 // wait returns once the attempts that were abandoned before it began have ended.
 func (a *abandoned) wait(limit limit) error {
-	for _, w := range a.cancelledWriters() {
-		if !limit.await(w.returned) {
+	for _, returned := range a.cancelledWriters() {
+		if !limit.await(returned) {
 			return fmt.Errorf("cacheservice: waiting for a cancelled write to return: %w", limit.err())
 		}
 	}

@@ -59,6 +59,8 @@ type batch struct {
 	requestID  uint64 // Of row 0. The other rows count up from it.
 	keys       []string
 	operations []*driver.KeyOperation
+	values     [][]byte // Of Sets in columns.
+	ttlMs      []uint64
 	retries    []retry
 	traces     []traceContext
 	bytes      int
@@ -97,7 +99,7 @@ type queue struct {
 // announce that batch, once it has added all its rows.
 func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, traced traceContext) error {
 	q, namespace := n.queueOf(call)
-	size := rowOverhead + len(call.key) + call.size + len(call.operation.GetSet().GetValue())
+	size := rowOverhead + len(call.key) + call.valueBytes()
 	for _, tag := range call.operation.GetSet().GetTags() {
 		size += len(tag)
 	}
@@ -118,11 +120,16 @@ func (n *node) enqueue(call *call, timeout time.Duration, deadline time.Time, tr
 		}
 		b = &batch{node: n, queue: q, kind: call.kind, nesting: call.nesting, requestID: 1 + rand.Uint64N(1<<62-maxBatchRows), done: make(chan struct{})}
 		b.keys, b.namespace = make([]string, 0, q.rows), strings.Clone(namespace)
+		if b.kind == setColumns {
+			b.values, b.ttlMs = make([][]byte, 0, q.rows), make([]uint64, 0, q.rows)
+		}
 		q.batches = append(q.batches, b)
 	}
 	call.batch, call.row = b, len(b.keys)
 	b.keys = append(b.keys, strings.Clone(call.key))
-	if call.operation != nil {
+	if call.kind == setColumns {
+		b.values, b.ttlMs = append(b.values, call.value), append(b.ttlMs, call.ttlMs)
+	} else if call.operation != nil {
 		b.operations = append(b.operations, call.operation)
 	}
 	if call.retry != nil {
@@ -394,12 +401,7 @@ func (b *batch) request(expires time.Time, clock clock) *driver.ExchangeRequest 
 		request.Batch = &driver.ExchangeRequest_Get{Get: columns}
 		return request
 	case setColumns:
-		columns := &driver.SetColumns{Keys: b.keys}
-		for _, operation := range b.operations {
-			columns.Values = append(columns.Values, operation.GetSet().Value)
-			columns.TtlMs = append(columns.TtlMs, milliseconds(operation.GetSet().TtlSeconds))
-		}
-		request.Batch = &driver.ExchangeRequest_Set{Set: columns}
+		request.Batch = &driver.ExchangeRequest_Set{Set: &driver.SetColumns{Keys: b.keys, Values: b.values, TtlMs: b.ttlMs}}
 	case deleteColumns:
 		request.Batch = &driver.ExchangeRequest_Delete{Delete: &driver.DeleteColumns{Keys: b.keys}}
 	case operations:

@@ -77,26 +77,26 @@ func (c Cache[T]) Set(ctx context.Context, key string, value T, options ...Optio
 	if err != nil {
 		return 0, err
 	}
-	request, err := c.setRequest(c.client.scope(ctx), key, value, o)
+	write, err := c.writeCall(c.client.scope(ctx), key, value, o)
 	o.recycle()
 	if err != nil {
 		return 0, err
 	}
-	return c.client.cluster.set(ctx, request)
+	return c.client.cluster.set(ctx, &write)
 }
 
-func (c Cache[T]) setRequest(scope Scope, key string, value T, o *options) (*driver.SetRequest, error) {
+func (c Cache[T]) writeCall(scope Scope, key string, value T, o *options) (call, error) {
 	key, tags, err := storedEntry(scope, key, o.tags)
 	if err != nil {
-		return nil, err
+		return call{}, err
 	}
 	data, err := c.encode(value)
-	if err != nil {
-		return nil, err
+	if err != nil || !o.has(^ttl) {
+		return call{key: key, kind: setColumns, value: data, ttlMs: milliseconds(seconds(o.ttl))}, err
 	}
 	request := o.request(key, data)
 	request.Tags = tags
-	return request, nil
+	return *setCall(request), nil
 }
 
 // Delete removes the key's entry, and keeps a running load from storing its value. It reports whether there was an
@@ -187,11 +187,11 @@ func (c Cache[T]) SetMany(ctx context.Context, values map[string]T, options ...O
 	}
 	scope, calls := c.client.scope(ctx), make([]*call, 0, len(values))
 	for key, value := range values {
-		request, err := c.setRequest(scope, key, value, o)
+		write, err := c.writeCall(scope, key, value, o)
 		if err != nil {
 			return err
 		}
-		calls = append(calls, setCall(request))
+		calls = append(calls, &write)
 	}
 	return c.executeMany(ctx, scope, calls, func(write *call) { _, write.err = write.storedVersion() })
 }

@@ -26,9 +26,11 @@ const (
 // call is one operation on one key, through all its attempts.
 type call struct {
 	key       string
-	operation *driver.KeyOperation // Nil for reads in columns.
+	operation *driver.KeyOperation // Nil for reads and Sets in columns.
 	attempt   **pb.Attempt         // The operation's field, if it is a write.
 	kind      batchKind
+	value     []byte // Of a Set in columns, which needs no request.
+	ttlMs     uint64
 	nesting          // For reads in columns.
 	once      bool   // The write is not idempotent, so its caller must learn whether it was executed.
 	isFill    bool   // It stores a loaded collection.
@@ -54,8 +56,16 @@ func (c *call) isPaused(now, deadline time.Time) bool {
 	return !c.resumes.IsZero() && (now.Before(c.resumes) || deadline.Sub(now) < minAttempt)
 }
 
-// isWrite also holds for the Set of a loaded value, which has no attempt.
-func (c *call) isWrite() bool { return c.attempt != nil || c.isFill || c.operation.GetSet() != nil }
+// isOrdered reports whether the call is a write with a request id, which must not take effect after a later one.
+func (c *call) isOrdered() bool { return c.attempt != nil || c.kind == setColumns }
+
+func (c *call) isSet() bool { return c.kind == setColumns || c.operation.GetSet() != nil }
+
+// isWrite also holds for storing a loaded value or collection, which has no attempt.
+func (c *call) isWrite() bool { return c.isOrdered() || c.isFill || c.isSet() }
+
+// valueBytes returns the size of what a Set or a collection's request carries.
+func (c *call) valueBytes() int { return c.size + len(c.value) + len(c.operation.GetSet().GetValue()) }
 
 func (c *call) result() *driver.KeyResult { return c.batch.response.GetOperations().Results[c.row] }
 
@@ -78,12 +88,12 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 	deadline := limit.deadline
 	outage := c.outageError()
 	var heldBack error
-	if outage == nil && slices.ContainsFunc(calls, func(call *call) bool { return call.attempt != nil && !call.skipsAbandoned }) {
+	if outage == nil && slices.ContainsFunc(calls, func(call *call) bool { return call.isOrdered() && !call.skipsAbandoned }) {
 		heldBack = c.abandoned.wait(limit)
 		defer c.abandoned.leave(c.abandoned.enter(ctx))
 	}
 	for _, call := range calls {
-		if call.err = cmp.Or(checkText("key", call.key, maxKeyBytes), outage); call.err == nil && call.attempt != nil {
+		if call.err = cmp.Or(checkText("key", call.key, maxKeyBytes), outage); call.err == nil && call.isOrdered() {
 			call.err = heldBack
 		}
 		if call.finished = call.err != nil; call.isWrite() {
@@ -122,13 +132,13 @@ func (c *cluster) execute(ctx context.Context, calls ...*call) error {
 		if !call.finished || call.err != nil {
 			c.giveUp(call, c.interrupted(limit))
 		}
-		if call.attempt != nil {
+		if call.isOrdered() {
 			c.loads.forget(call.key)
 		}
 		if call.isWrite() {
 			c.near.Written(call.key)
 		}
-		if call.operation.GetSet() != nil {
+		if call.isSet() {
 			c.countSet(ctx, call)
 		}
 		if first == nil {
@@ -182,10 +192,14 @@ func (c *cluster) evaluate(call *call, enqueued time.Time) {
 	}
 	call.batch, call.reason = nil, lastReason(call.reason, call.err)
 	c.releaseUnused(b, call.row)
-	if call.attempt != nil && b.isInDoubt(call.row) {
+	if call.isOrdered() && b.isInDoubt(call.row) {
 		call.expires = later(call.expires, b.lostUntil())
 		if call.retry == nil {
 			call.retry = &retry{&pb.Attempt{RequestId: cmp.Or(call.requestID, b.requestID+uint64(call.row))}, enqueued}
+			if call.kind == setColumns {
+				set := setCall(&driver.SetRequest{Key: b.keys[call.row], Value: call.value, TtlSeconds: float64(call.ttlMs) / 1_000})
+				call.operation, call.attempt, call.value = set.operation, set.attempt, nil
+			}
 			call.kind, *call.attempt = operations, call.retry.attempt
 		}
 	}
@@ -210,7 +224,7 @@ func (c *cluster) giveUp(call *call, interruption error) {
 	if call.once && b != nil && b.withdraw(row) {
 		b = nil
 	}
-	mayExecute := call.attempt != nil && (b != nil || call.retry != nil)
+	mayExecute := call.isOrdered() && (b != nil || call.retry != nil)
 	if !call.finished {
 		if call.err == nil && b != nil && interruption == context.DeadlineExceeded {
 			call.err = kind(codes.DeadlineExceeded, "", b.node.address+" has not responded")

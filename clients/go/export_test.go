@@ -8,7 +8,7 @@ func (c *Client) SetStored(ctx context.Context, key string, data []byte) (uint64
 	if err != nil {
 		return 0, err
 	}
-	return c.cluster.set(ctx, o.request(key, data))
+	return c.cluster.set(ctx, setCall(o.request(key, data)))
 }
 
 func (s Scope) Pattern(prefix string) (string, error) { return s.pattern(prefix) }

@@ -59,9 +59,7 @@ func change(message protoreflect.Message, field protoreflect.FieldDescriptor) {
 
 func sent(operation *driver.KeyOperation, rows int) *driver.ExchangeRequest {
 	b := batch{keys: make([]string, rows), operations: slices.Repeat([]*driver.KeyOperation{operation}, rows)}
-	if set := operation.GetSet(); set != nil {
-		b.kind = setCall(set).kind
-	} else if r := operation.GetDelete(); r != nil {
+	if r := operation.GetDelete(); r != nil {
 		b.kind = deleteCallOf(r).kind
 	}
 	return b.request(time.Time{}, clock{})

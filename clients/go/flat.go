@@ -37,8 +37,7 @@ func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *driver.FlatRequest
 	case leasedGetColumns:
 		f.kind, f.first = driver.FlatKind_FLAT_KIND_GET_OR_LEASE, 1 // A miss with a lease is flat too.
 	case setColumns:
-		set := b.operations[0].GetSet()
-		f.kind, f.value, f.ttlMs = driver.FlatKind_FLAT_KIND_SET, set.Value, milliseconds(set.TtlSeconds)
+		f.kind, f.value, f.ttlMs = driver.FlatKind_FLAT_KIND_SET, b.values[0], b.ttlMs[0]
 	case deleteColumns:
 		f.kind = driver.FlatKind_FLAT_KIND_DELETE
 	case operations:
@@ -48,7 +47,7 @@ func (b *batch) flatten(timeoutMs uint32, deadlineMs uint64) *driver.FlatRequest
 	default:
 		panic(b.kind.unknown())
 	}
-	if len(b.operations) > 0 {
+	if len(b.operations)+len(b.values) > 0 {
 		f.deadlineMs, f.requestID = deadlineMs, b.requestID
 	}
 	if len(b.retries) > 0 {

@@ -818,7 +818,7 @@ func (c *call) hasFilled() bool {
 
 // storeLater repeats a fill that has reached no node. Otherwise the key's callers would wait until the lease expires.
 func (l load) storeLater(ctx context.Context, lease *driver.LeaseAt, fill *call, hasValue bool, err error) {
-	size := int64(len(fill.operation.GetSet().GetValue()) + fill.size + len(l.key))
+	size := int64(fill.valueBytes() + len(l.key))
 	defer l.unstoredBytes.Add(-size)
 	if l.unstoredBytes.Add(size) <= maxUnstoredBytes {
 		err = l.cluster.resend(ctx, *fill)

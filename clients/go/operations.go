@@ -6,8 +6,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
@@ -41,19 +39,7 @@ func setCall(request *driver.SetRequest) *call {
 		return c // Any later write voids the token, so a late attempt is harmless.
 	}
 	c.attempt = &request.Attempt
-	if fitsColumns(request) {
-		c.kind = setColumns
-	}
 	return c
-}
-
-// fitsColumns reports whether a new write has only a key, a value and a time to live.
-func fitsColumns(r *driver.SetRequest) bool {
-	key, value, ttl := r.Key, r.Value, r.TtlSeconds
-	r.Key, r.Value, r.TtlSeconds = "", nil, 0 // In place, because a copy would cost each write an allocation.
-	others := proto.Size(r)
-	r.Key, r.Value, r.TtlSeconds = key, value, ttl
-	return others == 0
 }
 
 // storedVersion returns the result of a setCall that has been executed.
@@ -69,8 +55,7 @@ func (c *call) storedVersion() (uint64, error) {
 	return c.result().GetSet().Version, nil
 }
 
-func (c *cluster) set(ctx context.Context, request *driver.SetRequest) (uint64, error) {
-	call := setCall(request)
+func (c *cluster) set(ctx context.Context, call *call) (uint64, error) {
 	c.execute(ctx, call)
 	c.discardOutdated(ctx, call)
 	return call.storedVersion()
@@ -78,7 +63,7 @@ func (c *cluster) set(ctx context.Context, request *driver.SetRequest) (uint64, 
 
 // discardOutdated removes the old value after an unconditional write whose message was too large for a node to read.
 func (c *cluster) discardOutdated(ctx context.Context, write *call) {
-	isLarge := len(write.operation.GetSet().GetValue()) > maxBatchBytes
+	isLarge := write.valueBytes() > maxBatchBytes
 	if isLarge && !write.once && isTooLarge(write.err) && !errors.Is(write.err, ErrInvalidArgument) {
 		c.execute(ctx, deleteCall(write.key, nil, driver.DeleteCause_DELETE_CAUSE_TOO_LARGE))
 	}

@@ -35,7 +35,7 @@ func (c *cluster) sendReports(requests []*driver.ReleaseLeaseRequest) {
 func (c *cluster) countSet(ctx context.Context, set *call) {
 	if _, err := set.storedVersion(); err == nil {
 		c.uncached.Stored(namespaceOf(set.key))
-	} else if set.attempt != nil && !set.once && isTooLarge(err) { // The node or discardOutdated deletes the old value.
+	} else if set.isOrdered() && !set.once && isTooLarge(err) { // The node or discardOutdated deletes the old value.
 		c.countUncached(ctx, set.key, uncached.SetBecameDeletion)
 	}
 }
