@@ -74,7 +74,7 @@ slow: $(VENV)/dev .venv-proto/done .tools/done # Run the tests of the other fold
 	EXAMPLES=full $(PYTEST) 4 -m "not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
 java: $(VENV)/dev .venv-proto/done .tools/done # Lint and test clients/java, and run the conformance tests against it (needs Maven and Go)
 	cd clients/java && mvn --batch-mode --no-transfer-progress spotless:check checkstyle:check
-	cd clients/java && mvn --batch-mode --quiet test dependency:build-classpath -Dmdep.outputFile=target/class-path.txt -Dpython="$(abspath $(BIN))/python"
+	cd clients/java && mvn --batch-mode --quiet package dependency:build-classpath -Dmdep.outputFile=target/class-path.txt -Dpython="$(abspath $(BIN))/python"
 	$(BIN)/python -m pytest --quiet tests/e2e/languages/test_plain_callers.py -k java
 	ADAPTERS=java SERVERS=java $(PYTEST) 3 clients/conformance --timeout 600
 	ADAPTERS=python,java SERVERS=python,go,java $(subst $(REPORT).xml,$(REPORT)-shared.xml,$(PYTEST)) 0 clients/conformance -k "languages or 300_callers or servers"

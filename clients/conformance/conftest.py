@@ -12,8 +12,7 @@ from cacheservice.client.client import ClientHost
 from cacheservice.client.values.values import STORED
 from cacheservice.testing import LocalCluster
 from clients.conformance.adapter import WAIT_SECONDS, Adapter, started
-from clients.conformance.languages import BUILDERS, STUB_BUILDERS
-from clients.conformance.left_out import reason_to_leave_out
+from clients.conformance.languages import BUILDERS, MAVEN_BUILDERS
 from clients.conformance.stored import LEASE_MS
 
 _CHOSEN = (each.partition("=") for each in os.environ.get("ADAPTERS", ",".join(BUILDERS)).split(","))
@@ -23,16 +22,8 @@ COMMANDS = {language: shlex.split(command) for language, _, command in _CHOSEN}
 
 @pytest.fixture(scope="session")
 def commands() -> dict[str, list[str]]:
-    builders = BUILDERS | STUB_BUILDERS
+    builders = BUILDERS | MAVEN_BUILDERS
     return {language: command or builders[language]() for language, command in COMMANDS.items()}
-
-
-def pytest_runtest_setup(item: pytest.Function) -> None:
-    if "commands" not in item.fixturenames:
-        return
-    one = item.callspec.params.get("adapter") if hasattr(item, "callspec") else None
-    if STUB_BUILDERS.keys() & ({one} if one else COMMANDS) and (reason := reason_to_leave_out(item)):
-        pytest.skip(f"a partial client {reason}")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

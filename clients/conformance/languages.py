@@ -30,5 +30,5 @@ def java(main: str = "ConformanceAdapter") -> list[str]:
 
 BUILDERS: dict[str, Callable[[], list[str]]] = {"python": python, "go": go, "typescript": typescript}
 """By language, a function that builds the adapter and returns its command."""
-STUB_BUILDERS: dict[str, Callable[[], list[str]]] = {"java": java}
-"""The same for partial clients. They run only if ADAPTERS names them, and without left_out.py."""
+MAVEN_BUILDERS: dict[str, Callable[[], list[str]]] = {"java": java}
+"""The same for the adapters that need Maven. They run only if ADAPTERS names them."""

@@ -31,8 +31,7 @@ async def test_an_undecodable_value_is_loaded_again(client: Adapter, raw: Client
     await raw.set(key, b"no JSON")
     call = client("get_or_load", key=key)
     load = await client.next_load()
-    # The public API has no causes of deletions.
-    assert await cause_of_miss(raw, key) == ("deleted" if client.language == "java" else "undecodable")
+    assert await cause_of_miss(raw, key) == "undecodable"
     await client("loaded", call=load, value=1)
     assert await call == 1
     await until_stored(raw, key, "HIT", b"1")

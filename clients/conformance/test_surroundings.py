@@ -52,6 +52,10 @@ async def test_proxies_for_the_web_are_not_used(
         case(name): url for name, url in (proxies | {"no_proxy": ""}).items() for case in (str, str.upper)
     }
     target = node.address.replace("127.0.0.1", "0.0.0.0")  # Go never sends loopback addresses to a proxy.
+    if adapter.language == "java":  # The JVM takes 0.0.0.0 for its host, and has properties for proxies.
+        target = node.address
+        properties = "-Dhttps.proxyHost=127.0.0.1 -Dhttps.proxyPort=1 -Dhttp.nonProxyHosts="
+        variables["JAVA_TOOL_OPTIONS"] = properties
     async with started(adapter.language, commands[adapter.language], **variables) as own, own.opened(target):
         assert await own("increment", key=key, delta="1") == "1"
 

@@ -171,8 +171,6 @@ async def test_shared_names_belong_to_no_tenant(client: Adapter, raw: Client, a:
 
 
 async def test_locks_keep_their_keys(client: Adapter, raw: Client, a: str, key: str) -> None:
-    if client.language == "java":
-        pytest.skip("it has no locks")
     assert await client("lock", tenant=a, key=key, ttl_ms=HOUR_MS)
     assert await raw.get(key)
     assert await client("lock", key=key, ttl_ms=HOUR_MS) is None
@@ -182,13 +180,11 @@ async def test_locks_keep_their_keys(client: Adapter, raw: Client, a: str, key: 
 
 
 async def test_a_tenant_follows_its_load(client: Adapter, raw: Client, a: str, key: str) -> None:
-    options = {} if client.language == "java" else {"background": True}
-    calls = {t: client("get_or_load", tenant=t, key=key, **options) for t in (a, f"{a}b")}
+    calls = {t: client("get_or_load", tenant=t, key=key, background=True) for t in (a, f"{a}b")}
     for _ in calls:
         await client.next_load()
     for tenant, call in calls.items():
-        if options:
-            await client("cancel", call=call.id)
+        await client("cancel", call=call.id)
         await client("loaded", call=call.id, nested=f"{key}:nested", value=tenant)
     await asyncio.gather(*calls.values(), return_exceptions=True)
     for tenant, name in product(calls, [key, f"{key}:nested"]):
@@ -200,7 +196,7 @@ async def test_a_tenant_follows_its_load(client: Adapter, raw: Client, a: str, k
 async def test_a_result_belongs_to_the_tenant_for_which_its_call_began(
     client: Adapter, raw: Client, a: str, key: str, background: bool, value: str | None
 ) -> None:
-    b, options = f"{a}b", {"background": True} if background and client.language != "java" else {}
+    b, options = f"{a}b", {"background": True} if background else {}
     call = client("get_or_load", tenant=a, key=key, tags=[key], absent_ttl_ms=HOUR_MS, **options)
     await client.next_load()
     await client("loaded", call=call.id, value=value, becomes=b)

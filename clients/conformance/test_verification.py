@@ -149,8 +149,9 @@ async def test_a_cancelled_verification_is_stopped(client: Adapter, raw: Client,
     await client("cancel", call=call.id)
     assert await asyncio.wait_for(client.stops.get(), WAIT_SECONDS) == call.id
     await client("loaded", call=call.id, value=2)
-    if client.language == "python":
-        with pytest.raises(CallError, match="CANCELLED"):  # A task must not swallow its cancellation.
+    if client.language in ("python", "java"):
+        # A task must not swallow its cancellation, and Java's adapter answers as a gRPC handler does.
+        with pytest.raises(CallError, match="CANCELLED"):
             await call
     else:
         assert await call == 1

@@ -19,7 +19,7 @@
     <junit.version>6.1.3</junit.version>
     <maven.compiler.release>25</maven.compiler.release>
     <!-- The files that `make java` checks. Add each new one; `mvn spotless:apply` formats them. -->
-    <linted.files>**/reads/*.java,**/store/*.java,**/Uncached*.java,**/ReadTime.java,**/JdbcTest.java,**/JpaTest.java,**/Servers.java,**/SuspendingTest.java,**/ValueGraph.java,**/ObjectFields.java,**/UnstoredFields.java,**/Members.java,**/Wrappers.java,**/StaticFields.java,**/Constants.java,**/States.java,**/OtherInterceptors.java,**/Kotlin*.java,**/PinnedCache.java,**/FaithfulHitsTest.java,**/TenantOfCallTest.java,**/Removals.java,**/Invalidations.java,**/Evictions.java</linted.files>
+    <linted.files>**/reads/*.java,**/store/*.java,**/Uncached*.java,**/ReadTime.java,**/JdbcTest.java,**/JpaTest.java,**/Servers.java,**/SuspendingTest.java,**/ValueGraph.java,**/ObjectFields.java,**/UnstoredFields.java,**/Members.java,**/Wrappers.java,**/StaticFields.java,**/Constants.java,**/States.java,**/OtherInterceptors.java,**/Kotlin*.java,**/PinnedCache.java,**/FaithfulHitsTest.java,**/TenantOfCallTest.java,**/Removals.java,**/Invalidations.java,**/Evictions.java,**/Batch.java,**/Blocking.java,**/CacheCollection.java,**/Call.java,**/Claim.java,**/Claiming.java,**/CollectionWrite.java,**/DistributedLock.java,**/Doubts.java,**/Exchange.java,**/Flat.java,**/Hash.java,**/Invalidation.java,**/KeyCall.java,**/LeasedRead.java,**/Loads.java,**/ManyLoad.java,**/ManyLoader.java,**/NodeClocks.java,**/Nodes.java,**/OpenTelemetryTracing.java,**/Operation.java,**/Origins.java,**/Pages.java,**/Pops.java,**/RateLimitDecision.java,**/Route.java,**/Scan.java,**/SortedSet.java,**/StoredClient.java,**/Subscription.java,**/TopicEvent.java,**/Tracing.java,**/UnaryCall.java,**/UnsortedSet.java,**/ValueList.java,**/Versioned.java,**/cacheservice/Condition.java,**/LocalNode.java,**/ConformanceAdapter.java,**/CollectionCalls.java,**/ExchangeTest.java,**/CollectionsTest.java,**/TracingTest.java,**/EntryFormat.java,**/Json*.java,**/Jackson*.java,**/HealthIndicators.java</linted.files>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <argLine>-XX:TieredStopAtLevel=1 -XX:+UseSerialGC</argLine>
   </properties>
@@ -54,9 +54,37 @@
     </pluginManagement>
     <plugins>
       <plugin>
+        <artifactId>maven-source-plugin</artifactId>
+        <version>3.5.0</version>
+        <executions>
+          <execution>
+            <goals>
+              <goal>jar-no-fork</goal>
+            </goals>
+          </execution>
+        </executions>
+      </plugin>
+      <plugin>
+        <artifactId>maven-javadoc-plugin</artifactId>
+        <version>3.12.0</version>
+        <configuration>
+          <doclint>all,-missing</doclint>
+          <!-- Generated stubs, and packages that are public only for the library itself. -->
+          <excludePackageNames>cacheservice.v1:cacheservice.driver.v1:cacheservice.near:cacheservice.spring.reads</excludePackageNames>
+          <quiet>true</quiet>
+        </configuration>
+        <executions>
+          <execution>
+            <goals>
+              <goal>jar</goal>
+            </goals>
+          </execution>
+        </executions>
+      </plugin>
+      <plugin>
         <groupId>com.diffplug.spotless</groupId>
         <artifactId>spotless-maven-plugin</artifactId>
-        <version>3.11.0</version>
+        <version>3.12.0</version>
         <configuration>
           <java>
             <includes>${linted.files}</includes>
@@ -84,7 +112,7 @@
           <dependency>
             <groupId>com.puppycrawl.tools</groupId>
             <artifactId>checkstyle</artifactId>
-            <version>14.4.0</version>
+            <version>14.6.0</version>
           </dependency>
         </dependencies>
       </plugin>

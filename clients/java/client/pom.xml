@@ -94,6 +94,7 @@
                 <include>cacheservice/v1/cluster.proto</include>
                 <include>cacheservice/v1/collections.proto</include>
                 <include>cacheservice/v1/options.proto</include>
+                <include>cacheservice/v1/topics.proto</include>
               </includes>
             </configuration>
           </execution>

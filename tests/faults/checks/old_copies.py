@@ -20,9 +20,9 @@ from cacheservice import Client
 from cacheservice.errors import CacheServiceError
 from cacheservice.testing import ProcessCluster
 from clients.conformance.adapter import CallError, started
-from clients.conformance.languages import BUILDERS, STUB_BUILDERS
+from clients.conformance.languages import BUILDERS, MAVEN_BUILDERS
 
-LANGUAGES = BUILDERS | STUB_BUILDERS
+LANGUAGES = BUILDERS | MAVEN_BUILDERS
 KEYS = [f"held:{number}" for number in range(400)]
 CHANGING = 16
 """The first keys change all the time, and the others once in a while."""

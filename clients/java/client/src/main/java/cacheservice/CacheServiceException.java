@@ -3,8 +3,11 @@ package cacheservice;
 import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.rpc.ErrorInfo;
 import com.google.rpc.Status;
+import io.grpc.Metadata;
 import io.grpc.Status.Code;
+import io.grpc.protobuf.StatusProto;
 import java.time.Duration;
+import java.util.List;
 import java.util.Map;
 
 /** A failure of the cache. A miss is none, and a loader's own exception is never wrapped in one. */
@@ -36,6 +39,16 @@ public class CacheServiceException extends RuntimeException {
     return Duration.ofMillis(ms.matches("[1-9]\\d{0,11}") ? Long.parseLong(ms) : defaultMs);
   }
 
+  /** Whether a value was refused for its size, by a node or by gRPC. */
+  boolean isTooLarge() {
+    return this instanceof EntryTooLarge || this instanceof ResourceExhausted && !(this instanceof Overloaded) && !isFromNode
+        || "value".equals(metadata.get("field")) && metadata.containsKey("bound");
+  }
+
+  static CacheServiceException of(io.grpc.Status status, Metadata trailers) {
+    return (CacheServiceException) of(StatusProto.fromStatusAndTrailers(status, trailers)).initCause(status.getCause());
+  }
+
   static CacheServiceException of(Status status) {
     var info = ErrorInfo.getDefaultInstance();
     for (var detail : status.getDetailsList()) {
@@ -58,6 +71,8 @@ public class CacheServiceException extends RuntimeException {
       case "NAMESPACE_FULL" -> new NamespaceFull(message);
       case "NOT_ON_DISK" -> new NotOnDisk(message);
       case "OUTCOME_UNKNOWN" -> new OutcomeUnknown(message);
+      case "COLLECTION_TOO_LARGE" -> new CollectionTooLarge(message);
+      case "LOCK_UNAVAILABLE" -> new LockUnavailable(message);
       case "ORIGIN_BUSY" -> new OriginBusy(message);
       default -> switch (code) {
         case INVALID_ARGUMENT -> new InvalidArgument(message);
@@ -96,19 +111,39 @@ public class CacheServiceException extends RuntimeException {
     FailedPrecondition(String reason, String message) { super(reason, message); }
   }
 
-  /** The key holds a collection. */
+  /** The key holds a collection in place of a value, or the reverse, or another kind of collection. */
   public static final class WrongKind extends FailedPrecondition {
     WrongKind(String message) { super("WRONG_KIND", message); }
   }
 
   /** The codec cannot decode the value. */
   public static final class UndecodableValue extends FailedPrecondition {
+    private transient List<byte[]> elements = List.of();
+
     UndecodableValue(String message) { super("UNDECODABLE_VALUE", message); }
+
+    /** After a pop, the stored bytes of the elements that cannot be decoded. They have left the list. */
+    public List<byte[]> elements() { return elements; }
+
+    UndecodableValue withElements(List<byte[]> elements) {
+      this.elements = List.copyOf(elements);
+      return this;
+    }
   }
 
   /** A loader has asked for its own key, directly or through other loaders. */
   public static final class RecursiveLoad extends FailedPrecondition {
     RecursiveLoad(String message) { super("RECURSIVE_LOAD", message); }
+  }
+
+  /** A lock has expired or was taken over before its release, so another holder may have worked at the same time. */
+  public static final class LockLost extends FailedPrecondition {
+    LockLost(String message) { super("LOCK_LOST", message); }
+  }
+
+  /** The nodes may be the minority of a partition, behind which the lock may have a holder. */
+  public static final class LockUnavailable extends CacheServiceException {
+    LockUnavailable(String message) { super("LOCK_UNAVAILABLE", message); }
   }
 
   /** A limit of the node has been reached. */
@@ -125,6 +160,11 @@ public class CacheServiceException extends RuntimeException {
   /** The entry would not fit in an empty store. */
   public static final class EntryTooLarge extends ResourceExhausted {
     EntryTooLarge(String message) { super("ENTRY_TOO_LARGE", message); }
+  }
+
+  /** The collection is too large for one call. Iterate over it instead. */
+  public static final class CollectionTooLarge extends ResourceExhausted {
+    CollectionTooLarge(String message) { super("COLLECTION_TOO_LARGE", message); }
   }
 
   /** The namespace has no room, and never evicts. */

@@ -1,7 +1,8 @@
 package cacheservice;
 
 import cacheservice.CacheServiceException.InvalidArgument;
-import cacheservice.v1.SetRequest;
+import cacheservice.driver.v1.GetRequest;
+import cacheservice.driver.v1.SetRequest;
 import java.time.Duration;
 import java.util.Collection;
 import java.util.List;
@@ -21,12 +22,14 @@ public final class EntryOptions<T> implements Cloneable {
   List<String> tags = List.of();
   Predicate<? super T> unless = value -> false;
   LongFunction<? extends T> ifReserved;
-  boolean isUnshared;
+  boolean isUnshared, isInBackground, isCollection;
   Uncached whyUnshared;
 
   private EntryOptions(ValueCodec<T> codec) { this.codec = Objects.requireNonNull(codec); }
 
   public static <T> EntryOptions<T> of(ValueCodec<T> codec) { return new EntryOptions<>(codec); }
+
+  static <T> EntryOptions<T> ofCollection(CacheCollection.Contents<T> contents) { return of(contents).with(copy -> copy.isCollection = true); }
 
   public ValueCodec<T> codec() { return codec; }
 
@@ -53,11 +56,19 @@ public final class EntryOptions<T> implements Cloneable {
   /** How long null is cached. */
   public EntryOptions<T> absentTtl(Duration time) { return with(copy -> copy.absentTtl = seconds("absentTtl", time)); }
 
-  /** The longest that a load may take, from 0.1 seconds to an hour. After that, one more caller loads. */
+  /** After how long a load is overdue, so that one more caller loads; from 0.1 seconds to an hour. The first value is stored. */
   public EntryOptions<T> lease(Duration time) { return with(copy -> copy.lease = seconds("lease", time)); }
 
   /** Replaces the client's limit on the wait for other callers' loads. The caller then also waits so long for a permit. */
   public EntryOptions<T> maxWait(Duration time) { return with(copy -> copy.maxWait = seconds("maxWait", time)); }
+
+  /**
+   * Runs the loader in a virtual thread of the client's, so that no caller waits for a refresh, and a load outlasts a caller that
+   * leaves. The loader must not use the caller's transaction. If a function names the tenant, this option has no effect.
+   */
+  public EntryOptions<T> inBackground() { return with(copy -> copy.isInBackground = true); }
+
+  EntryOptions<T> inCallersThread() { return with(copy -> copy.isInBackground = false); }
 
   /** Up to 16 tags of up to 128 bytes each. */
   public EntryOptions<T> tags(Collection<String> tags) { return with(copy -> copy.tags = List.copyOf(tags)); }
@@ -88,14 +99,19 @@ public final class EntryOptions<T> implements Cloneable {
   SetRequest.Builder request(String key, T value, int compressAbove) {
     var request = SetRequest.newBuilder().setKey(Nodes.checked(key)).addAllTags(tags);
     if (value == null) return request.setAbsent(true).setTtlSeconds(absentTtl);
-    try {
-      request.setValue(Values.wrap(codec.encode(value), compressAbove));
-    } catch (Exception error) {
-      throw (InvalidArgument) new InvalidArgument("the value of " + Log.quoted(key) + " cannot be encoded: " + error).initCause(error);
-    }
+    request.setValue(Values.encode(key, value, codec, isCollection ? Integer.MAX_VALUE : compressAbove));
     if (ttl == 0 && (hasTtl || isLoaded)) request.setExpiresByDefault(!hasTtl);
     return request.setTtlSeconds(ttl).setStaleSeconds(stale).setStaleIfErrorSeconds(staleIfError);
   }
+
+  GetRequest.Builder leasedRead(String key) {
+    var read = GetRequest.newBuilder().setKey(key).setLeaseSeconds(lease);
+    return isCollection ? read.setLease(Operation.USUAL_LEASE.toBuilder().setVerifies(false)) : read.setLease(Operation.USUAL_LEASE);
+  }
+
+  long maxWait(StoredClient client) { return maxWait > 0 ? (long) (maxWait * Nodes.SECOND) : client.maxWait; }
+
+  static Duration duration(double seconds) { return Duration.ofMillis(Flat.ms(seconds)); }
 
   static double seconds(String name, Duration time) {
     if (time.isNegative() || time.toDays() > 3_650) throw new InvalidArgument(name + " must be from 0 to ten years, got " + time);

@@ -4,202 +4,331 @@ import static cacheservice.Nodes.MS;
 import static cacheservice.Nodes.SECOND;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
+import cacheservice.CacheServiceException.Overloaded;
+import cacheservice.Operation.Form;
 import cacheservice.driver.v1.DriverServiceGrpc;
 import cacheservice.driver.v1.ExchangeRequest;
 import cacheservice.driver.v1.ExchangeResponse;
-import cacheservice.v1.CacheServiceGrpc;
 import com.google.common.util.concurrent.MoreExecutors;
-import com.google.protobuf.InvalidProtocolBufferException;
-import io.grpc.*;
+import io.grpc.CallOptions;
+import io.grpc.Channel;
+import io.grpc.ClientCall;
+import io.grpc.Context;
+import io.grpc.Metadata;
+import io.grpc.Status;
 import io.grpc.protobuf.StatusProto;
-import java.util.*;
-import java.util.concurrent.Executor;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
 import java.util.concurrent.ScheduledExecutorService;
-import java.util.function.Consumer;
+import java.util.function.Predicate;
 
 /**
- * One Exchange stream to a member. It carries calls in place of unary ones, since a message costs far less than a call.
- * It has no queue: what it cannot take at once stays a unary call. Times are by {@link System#nanoTime}.
+ * One Exchange stream. A call leaves at once, unless earlier ones of its form are in flight: then
+ * it joins the next {@link Batch}. Calls are ended outside the lock, and mostly in the thread of
+ * the transport. Times are by {@link System#nanoTime}.
  */
 final class Exchange extends ClientCall.Listener<ExchangeResponse> {
   /**
-   * Allows a call with a deadline and an executor to travel on a stream.
-   *
-   * @param expiresAt when a node must no longer execute a write
-   * @param onSent gets true when the call leaves, and false if it then turns out not to have been executed
+   * A stream stays on its connection when the node asks for a new one, and so would keep a
+   * certificate that was replaced.
    */
-  record Permission(long expiresAt, Consumer<Boolean> onSent) {}
-
-  static final CallOptions.Key<Permission> PERMISSION = CallOptions.Key.create("cacheservice-exchange");
-  private static final Metadata.Key<String> CLOCK = Metadata.Key.of("cacheservice-clock-ms", Metadata.ASCII_STRING_MARSHALLER);
-  /** With more, the node would stop reading, and a read could wait behind slow writes. */
-  private static final int MAX_IN_FLIGHT = 64;
-  /** How many responses are requested from gRPC at a time. It counts them down even from {@code Integer.MAX_VALUE}. */
-  private static final int CREDIT = 1_024;
-  /** A stream stays on its connection when the node asks for a new one, and so would keep a certificate that was replaced. */
   static final long MAX_AGE = 10 * SECOND;
 
-  private final Channel channel;
-  private final ClientCall<ExchangeRequest, ExchangeResponse> stream;
-  private final ScheduledExecutorService timer;
-  /** By batch id. A call that has expired stays until its response, because the node still counts it. */
-  private final Map<Long, Call<?, ?>> inFlight = new HashMap<>();
-  private final long openedAt = System.nanoTime();
-  private int taken;
-  private long lastId, responses, endedAt;
-  /** Null until the stream is open. */
-  private ClockReading clock;
-  /** When the deadlines are checked next, if at all. A timer for each call would wake a thread for each. */
-  private Deadline nextCheck;
-  private boolean hasEnded;
+  static final long MAX_QUEUED_BYTES = 256 << 20;
+  private static final Metadata.Key<String> CLOCK = Nodes.header("cacheservice-clock-ms");
 
-  Exchange(Channel channel, Metadata headers, ScheduledExecutorService timer) {
-    this.channel = channel;
+  /** With more, the node would stop reading, and a read could wait behind slow writes. */
+  private static final int MAX_IN_FLIGHT = 64;
+
+  /** The node works on one batch while the response to another travels. */
+  private static final int MAX_IN_LANE = 2;
+
+  /** The longest that a call waits for the batches before it, which may need a slow node. */
+  private static final long MAX_DELAY = 5 * MS;
+
+  private static final long SLOW = 250 * MS;
+
+  /** How many responses are requested at a time. gRPC counts down even from the largest int. */
+  private static final int CREDIT = 1_024;
+
+  private static final class Lane {
+    final ArrayDeque<KeyCall> queue = new ArrayDeque<>();
+    int inFlight;
+  }
+
+  private record Sent(Batch batch, Lane lane, long at) {}
+
+  private record WaitingLane(Form form, String namespace) {}
+
+  private final ScheduledExecutorService timer;
+  private final long openedAt = System.nanoTime();
+
+  /** By a {@link Form} or a {@link WaitingLane}. */
+  private final Map<Object, Lane> lanes = new HashMap<>();
+
+  /** A batch whose calls have expired stays until its response, because the node counts it. */
+  private final Map<Long, Sent> inFlight = new LinkedHashMap<>();
+
+  private ClientCall<ExchangeRequest, ExchangeResponse> stream;
+
+  /** Null until the node has responded. */
+  private ClockReading clock;
+
+  /** Null while the stream takes calls. */
+  private volatile com.google.rpc.Status ending;
+
+  private long lastId;
+  private long responses;
+  private long queuedBytes;
+
+  /** One timer serves all calls, since one for each would wake a thread for each. */
+  private Object nextCheck;
+
+  private long nextCheckAt;
+
+  Exchange(ScheduledExecutorService timer) {
     this.timer = timer;
-    stream = channel.newCall(DriverServiceGrpc.getExchangeMethod(), CallOptions.DEFAULT.withExecutor(MoreExecutors.directExecutor()));
-    stream.start(this, headers);
-    stream.request(2 * CREDIT);
+  }
+
+  void open(Channel channel, Metadata headers) {
+    var options = CallOptions.DEFAULT.withExecutor(MoreExecutors.directExecutor());
+    Context.ROOT.run(() -> {
+      var opened = channel.newCall(DriverServiceGrpc.getExchangeMethod(), options);
+      synchronized (this) {
+        if (ending != null) {
+          return;
+        }
+        stream = opened;
+        opened.start(this, headers);
+        opened.request(2 * CREDIT);
+      }
+    });
   }
 
   /** Whether another stream should take the place of this one. */
-  synchronized boolean isSpent(long now) { return hasEnded ? now - endedAt > SECOND : now - openedAt > MAX_AGE; }
+  boolean isSpent(long now) {
+    return ending != null || now - openedAt > MAX_AGE;
+  }
 
-  /** Returns null if the stream cannot take the call. Otherwise the call must be started and half-closed. */
-  <Q, R> ClientCall<Q, R> newCall(MethodDescriptor<Q, R> method, Q request, CallOptions options, Permission permission) {
-    var form = ExchangeForm.of(method, request);
-    synchronized (this) {
-      if (form == null || clock == null || hasEnded || taken == MAX_IN_FLIGHT) return null;
-      taken++;
+  synchronized boolean isIdle() {
+    return inFlight.isEmpty() && queuedBytes == 0;
+  }
+
+  /** Whether the node is late with a response. */
+  synchronized boolean isSlow() {
+    long now = System.nanoTime();
+    if (clock == null) {
+      return ending == null && now - openedAt > SLOW;
     }
-    return new Call<>(form, options.getDeadline(), options.getExecutor(), permission);
+    return !inFlight.isEmpty() && now - inFlight.values().iterator().next().at > SLOW;
+  }
+
+  /** Without {@code flushes}, the call waits for {@link #flush}. */
+  void add(KeyCall call, boolean flushes) {
+    var namespace = call.waitingNamespace();
+    Object name = namespace == null ? call.form() : new WaitingLane(call.form(), namespace);
+    int size = Batch.sizeOf(call);
+    synchronized (this) {
+      if (ending == null && queuedBytes < MAX_QUEUED_BYTES) {
+        var lane = lanes.computeIfAbsent(name, _ -> new Lane());
+        lane.queue.add(call);
+        queuedBytes += size;
+        checkBy(call.end);
+        if (flushes) {
+          send(lane, MAX_IN_LANE, MAX_IN_FLIGHT);
+        }
+        return;
+      }
+    }
+    call.failed(
+        ending != null
+            ? CacheServiceException.of(ending)
+            : new Overloaded("too many calls wait for the node"),
+        false);
+  }
+
+  /** Sends all that is queued, as far as the node takes it. */
+  synchronized void flush() {
+    lanes.values().forEach(lane -> send(lane, MAX_IN_FLIGHT, MAX_IN_FLIGHT));
+  }
+
+  private void send(Lane lane, int maxInLane, int maxInFlight) {
+    while (clock != null && !lane.queue.isEmpty() && inFlight.size() < maxInFlight) {
+      long now = System.nanoTime();
+      if (lane.inFlight >= maxInLane) {
+        checkBy(now + MAX_DELAY);
+        return;
+      }
+      var batch = new Batch(lane.queue);
+      queuedBytes -= batch.bytes;
+      lane.inFlight++;
+      inFlight.put(++lastId, new Sent(batch, lane, now));
+      stream.sendMessage(batch.request(lastId, clock, now));
+    }
   }
 
   /** Takes no more calls. The node ends the stream when it has answered those in flight. */
-  synchronized void retire() {
-    if (hasEnded) return;
-    end();
-    stream.halfClose();
-  }
-
-  private void end() {
-    hasEnded = true;
-    endedAt = System.nanoTime();
-  }
-
-  @Override public synchronized void onHeaders(Metadata headers) {
-    if (headers.containsKey(CLOCK)) clock = new ClockReading(Long.parseLong(headers.get(CLOCK)), System.nanoTime());
-  }
-
-  @Override public void onMessage(ExchangeResponse response) {
-    Call<?, ?> call;
+  void retire() {
+    ClientCall<?, ?> unopened;
     synchronized (this) {
-      if (++responses % CREDIT == 0) stream.request(CREDIT);
-      var reading = new ClockReading(response.hasFlat() ? response.getFlat().getClockMs() : response.getClockMs(), System.nanoTime());
-      if (reading.clockMs() > clock.at(reading.receivedAt())) clock = reading;
-      call = inFlight.remove(response.hasFlat() ? response.getFlat().getBatchId() : response.getBatchId());
-      if (call == null) return;
-      taken--;
-      // The token may become valid again, for a new stream.
-      if (response.getRefused().getCode() == Status.Code.UNAUTHENTICATED.value()) retire();
+      if (ending != null) {
+        return;
+      }
+      ending = unavailable("the stream has ended");
+      if (clock != null) {
+        lanes.values().forEach(lane -> send(lane, Integer.MAX_VALUE, Integer.MAX_VALUE));
+        stream.halfClose();
+        return;
+      }
+      unopened = stream;
     }
-    call.receive(response);
+    if (unopened != null) {
+      unopened.cancel("the node has not responded", null);
+    } else {
+      onClose(Status.UNAVAILABLE.withDescription("the stream has ended"), new Metadata());
+    }
   }
 
-  @Override public void onClose(Status status, Metadata trailers) {
-    List<Call<?, ?>> unanswered;
+  /** Lets other nodes have the calls that this one cannot execute later. */
+  void abandon() {
+
+    take(_ -> true, call -> !call.kind.isWrite(), unavailable("the node hangs"), null);
+  }
+
+  @Override
+  public void onHeaders(Metadata headers) {
     synchronized (this) {
-      end();
-      unanswered = List.copyOf(inFlight.values());
+      if (!headers.containsKey(CLOCK) || ending != null) {
+        return;
+      }
+      clock = new ClockReading(Long.parseLong(headers.get(CLOCK)), System.nanoTime());
+      flush();
+    }
+  }
+
+  @Override
+  public void onMessage(ExchangeResponse response) {
+    Sent sent;
+    synchronized (this) {
+      if (++responses % CREDIT == 0) {
+        stream.request(CREDIT);
+      }
+      var flat = response.getFlat();
+      long clockMs = response.hasFlat() ? flat.getClockMs() : response.getClockMs();
+      long now = System.nanoTime();
+      if (clockMs > clock.at(now)) {
+        clock = new ClockReading(clockMs, now);
+      }
+      sent = inFlight.remove(response.hasFlat() ? flat.getBatchId() : response.getBatchId());
+      if (sent == null) {
+        return;
+      }
+      sent.lane.inFlight--;
+      if (inFlight.size() == MAX_IN_FLIGHT - 1) {
+        flush();
+      } else {
+        send(sent.lane, MAX_IN_LANE, MAX_IN_FLIGHT);
+      }
+    }
+    // The token may become valid again, for a new stream.
+    if (response.getRefused().getCode() == Status.Code.UNAUTHENTICATED.value()) {
+      retire();
+    }
+    sent.batch.receive(response);
+  }
+
+  @Override
+  public void onClose(Status status, Metadata trailers) {
+    var lost =
+        unavailable(
+            status.isOk()
+                ? "the node is stopping"
+                : Objects.toString(status.getDescription(), status.getCode().name()));
+    var reported = StatusProto.fromStatusAndTrailers(status, trailers);
+    List<Batch> unanswered;
+    synchronized (this) {
+      ending = clock == null && !status.isOk() ? reported : lost;
+      unanswered = inFlight.values().stream().map(Sent::batch).toList();
       inFlight.clear();
     }
-    // A stream that ends with OK has not executed them.
-    var failure = Status.UNAVAILABLE.withDescription(status.isOk() ? "the node is stopping" : status.getDescription()).withCause(status.getCause());
-    unanswered.forEach(call -> call.fail(failure, !status.isOk()));
+    // A message above the node's limit ends the stream unread. If any was, the largest was.
+    var tooLarge =
+        unanswered.stream()
+            .max(Comparator.comparingLong(batch -> batch.bytes))
+            .filter(batch ->
+                status.getCode() == Status.Code.RESOURCE_EXHAUSTED && batch.bytes > Batch.MAX_BYTES)
+            .orElse(null);
+    for (var batch : unanswered) {
+      // A stream that ends with OK has not executed them.
+      batch.fail(batch == tooLarge ? reported : lost, batch != tooLarge && !status.isOk());
+    }
+    take(_ -> true, _ -> true, ending, status.getCause());
   }
 
-  /** Returns false if the stream has ended. */
-  private synchronized boolean send(Call<?, ?> call) {
-    if (hasEnded) return false;
-    int timeoutMs = (int) Math.max(1, call.deadline.timeRemaining(NANOSECONDS) / MS);
-    inFlight.put(++lastId, call);
-    call.permission.onSent.accept(true);
-    checkBy(call.deadline);
-    stream.sendMessage(call.form.request(lastId, timeoutMs, clock.at(call.permission.expiresAt)));
-    return true;
+  private void checkBy(long time) {
+    if (nextCheck != null && time - nextCheckAt >= 0) {
+      return;
+    }
+    var due = nextCheck = new Object();
+    nextCheckAt = time;
+    timer.schedule(() -> check(due), time - System.nanoTime(), NANOSECONDS);
   }
 
-  private void checkBy(Deadline deadline) {
-    if (nextCheck != null && !deadline.isBefore(nextCheck)) return;
-    nextCheck = deadline;
-    deadline.runOnExpiration(() -> check(deadline), timer);
-  }
-
-  private void check(Deadline due) {
-    var late = new ArrayList<Call<?, ?>>();
+  private void check(Object due) {
     synchronized (this) {
-      if (due != nextCheck) return;
-      nextCheck = null;
-      for (var call : inFlight.values()) {
-        if (call.deadline.isExpired()) late.add(call);
-        else checkBy(call.deadline);
+      if (due != nextCheck) {
+        return;
       }
+      nextCheck = null;
     }
-    late.forEach(call -> call.fail(Status.DEADLINE_EXCEEDED.withDescription("the node did not respond in time"), true));
+    long now = System.nanoTime();
+    Predicate<KeyCall> hasExpired =
+        call -> {
+          if (call.end - now > 0) {
+            checkBy(call.end);
+          }
+          return call.end - now <= 0;
+        };
+    take(
+        hasExpired,
+        hasExpired,
+        statusOf(Status.Code.DEADLINE_EXCEEDED, "the node did not respond in time"),
+        null);
+    flush();
   }
 
-  /** Looks like a unary call to its listener. */
-  private final class Call<Q, R> extends ClientCall<Q, R> {
-    final ExchangeForm<R> form;
-    final Deadline deadline;
-    final Executor executor;
-    final Permission permission;
-    /** Null once the call has ended. */
-    Listener<R> listener;
-
-    Call(ExchangeForm<R> form, Deadline deadline, Executor executor, Permission permission) {
-      this.form = form;
-      this.deadline = deadline;
-      this.executor = executor;
-      this.permission = permission;
+  /** Fails the attempts that are queued or in flight, and pass the test for those. */
+  private void take(
+      Predicate<KeyCall> ifQueued,
+      Predicate<KeyCall> ifSent,
+      com.google.rpc.Status status,
+      Throwable cause) {
+    var queued = new ArrayList<KeyCall>();
+    var sent = new ArrayList<KeyCall>();
+    synchronized (this) {
+      lanes
+          .values()
+          .forEach(lane -> lane.queue.removeIf(call -> ifQueued.test(call) && queued.add(call)));
+      queued.forEach(call -> queuedBytes -= Batch.sizeOf(call));
+      inFlight.values().forEach(each -> each.batch.giveUp(ifSent, sent));
     }
+    queued.forEach(call ->
+        call.failed(
+            (CacheServiceException) CacheServiceException.of(status).initCause(cause), false));
+    sent.forEach(call -> call.failed(CacheServiceException.of(status), true));
+  }
 
-    @Override public synchronized void start(Listener<R> listener, Metadata headers) { this.listener = listener; }
-    @Override public void request(int messages) {}
-    @Override public void sendMessage(Q request) {}
-    @Override public void halfClose() { if (!send(this)) fail(Status.UNAVAILABLE.withDescription("the stream has ended"), false); }
-    @Override public void cancel(String message, Throwable cause) { fail(Status.CANCELLED.withDescription(message).withCause(cause), true); }
+  private static com.google.rpc.Status unavailable(String message) {
+    return statusOf(Status.Code.UNAVAILABLE, message);
+  }
 
-    void fail(Status status, boolean mayBeExecuted) { finish(mayBeExecuted, listener -> listener.onClose(status, new Metadata())); }
-
-    void receive(ExchangeResponse response) {
-      boolean isAwaited = finish(!response.hasRefused(), listener -> {
-        try {
-          if (response.hasRefused()) throw StatusProto.toStatusException(response.getRefused());
-          listener.onMessage(form.response(response));
-        } catch (StatusException error) {
-          listener.onClose(error.getStatus(), error.getTrailers());
-          return;
-        } catch (InvalidProtocolBufferException | IndexOutOfBoundsException error) {
-          listener.onClose(Status.INTERNAL.withDescription("the response is malformed").withCause(error), new Metadata());
-          return;
-        }
-        listener.onClose(Status.OK, new Metadata());
-      });
-      var release = isAwaited ? null : form.unwantedLease(response);
-      if (release != null) Context.ROOT.run(() -> CacheServiceGrpc.newFutureStub(channel).withDeadlineAfter(10 * SECOND, NANOSECONDS).releaseLease(release));
-    }
-
-    /** Returns false if the call has ended before. */
-    private boolean finish(boolean mayBeExecuted, Consumer<Listener<R>> report) {
-      Listener<R> waiting;
-      synchronized (this) {
-        waiting = listener;
-        listener = null;
-      }
-      if (waiting == null) return false;
-      if (!mayBeExecuted) permission.onSent.accept(false);
-      executor.execute(Context.ROOT.wrap(() -> report.accept(waiting)));
-      return true;
-    }
+  static com.google.rpc.Status statusOf(Status.Code code, String message) {
+    return com.google.rpc.Status.newBuilder().setCode(code.value()).setMessage(message).build();
   }
 }

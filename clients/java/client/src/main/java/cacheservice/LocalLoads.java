@@ -1,10 +1,11 @@
 package cacheservice;
 
+import cacheservice.driver.v1.SetRequest;
 import cacheservice.v1.ErrorKind;
-import cacheservice.v1.SetRequest;
 import java.util.*;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicInteger;
 
 /** The loads that run without a lease, which the callers of one process share, and their permits. */
 final class LocalLoads {
@@ -21,8 +22,22 @@ final class LocalLoads {
   static final class Load extends CompletableFuture<Outcome> {
     /** The value of an overdue load, which its callers take unless they have another by then. */
     final CompletableFuture<Outcome> late = new CompletableFuture<>();
+    /** Is complete when the caller that loads and all that wait for it have left. */
+    final CompletableFuture<Void> unwanted = new CompletableFuture<>();
+    private final AtomicInteger callers = new AtomicInteger(1);
+    private final Runnable freePermit;
 
-    void end(Outcome outcome) { if (!complete(outcome)) late.complete(outcome); }
+    /** @param freePermit frees the permit at its origin */
+    Load(Runnable freePermit) { this.freePermit = freePermit; }
+
+    void enter() { callers.incrementAndGet(); }
+
+    void leave() { if (callers.decrementAndGet() == 0) unwanted.complete(null); }
+
+    void end(Outcome outcome) {
+      freePermit.run();
+      if (!complete(outcome)) late.complete(outcome);
+    }
   }
 
   final Map<String, Load> running = new ConcurrentHashMap<>();
@@ -31,6 +46,9 @@ final class LocalLoads {
   final int limit;
 
   LocalLoads(int limit) { this.limit = limit; }
+
+  /** After a write of the key, no later caller may share the load that is running. */
+  void forget(String key) { running.remove(key); }
 
   /** Returns a future for a permit. The load holds it, or its place in the queue, until it is complete. */
   CompletableFuture<Void> admit(CompletableFuture<Outcome> load) {

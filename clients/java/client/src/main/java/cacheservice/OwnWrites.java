@@ -5,7 +5,7 @@ import com.google.protobuf.Message;
 import io.grpc.*;
 import java.util.List;
 
-/** Tells the near cache of the client's own changes, which it must see at once. As an interceptor, it does so for generated stubs. */
+/** Tells the near cache of the changes that generated stubs make on the client's channel, which it must see at once. */
 final class OwnWrites implements ClientInterceptor {
   private static final List<String> KEY_FIELDS = List.of("key", "keys", "requests");
 
@@ -14,7 +14,7 @@ final class OwnWrites implements ClientInterceptor {
   OwnWrites(Holder holder) { this.holder = holder; }
 
   /** Call it for any call, before it is sent and when it has ended in any way. */
-  void note(MethodDescriptor<?, ?> method, Object request, boolean hasEnded) {
+  private void note(MethodDescriptor<?, ?> method, Object request, boolean hasEnded) {
     if (!holder.hasStreams() || !PrimaryRouter.isRouted(method) || !PrimaryRouter.isWrite(method)) return;
     switch (method.getBareMethodName()) {
       case "InvalidateTag", "InvalidatePrefix" -> { if (hasEnded) holder.invalidated(); }

@@ -5,6 +5,7 @@ import static cacheservice.v1.MemberState.*;
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.*;
 
+import cacheservice.driver.v1.CollectionDriverServiceGrpc;
 import cacheservice.driver.v1.DriverServiceGrpc;
 import cacheservice.near.Holder;
 import cacheservice.v1.*;
@@ -25,6 +26,9 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       Set.of("Get", "HashGet", "ListRange", "SetContains", "SetMembers", "SortedSetRange", "SortedSetScores");
   /** These are no writes either, but a healthy node may need more than {@link #SLOW_MS} for them. */
   private static final Set<String> LONG_READS = Set.of("GetOrLease", "BatchGet", "SetCombine", "Scan", "Watch");
+  private static final Set<String> ROUTED = Set.of(CacheServiceGrpc.SERVICE_NAME, CollectionServiceGrpc.SERVICE_NAME, TopicServiceGrpc.SERVICE_NAME);
+  private static final Set<String> WAITS =
+      Set.of(DriverServiceGrpc.getGetMethod().getFullMethodName(), CollectionDriverServiceGrpc.getListPopMethod().getFullMethodName());
   private static final long SLOW_MS = 250;
   private static final Metadata.Key<String> CLUSTER = Metadata.Key.of("cacheservice-cluster", Metadata.ASCII_STRING_MARSHALLER);
   private static final Logger LOG = Logger.getLogger(PrimaryRouter.class.getName());
@@ -64,7 +68,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
 
   @Override public synchronized void close() {
     timer.shutdown();
-    links.values().forEach(link -> link.channel.shutdownNow());
+    links.values().forEach(link -> link.channel().shutdownNow());
   }
 
   static ManagedChannel connect(Function<String, ManagedChannelBuilder<?>> builder, String address) {
@@ -88,31 +92,40 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
     return current.ring.clockwise(key).findFirst().map(current.alive::get).filter(Link::isUsable).orElse(null);
   }
 
+  /** Returns the first member from the key's primary on that is usable and has not been tried, or null. */
+  Route routeTo(String key, List<Route> tried) { return routes.first(key, tried); }
+
   /** The other services answer for the node that is called. */
-  static boolean isRouted(MethodDescriptor<?, ?> method) {
-    var service = method.getServiceName();
-    return CacheServiceGrpc.SERVICE_NAME.equals(service) || CollectionServiceGrpc.SERVICE_NAME.equals(service) || mayWait(method) || isReport(method);
-  }
+  static boolean isRouted(MethodDescriptor<?, ?> method) { return ROUTED.contains(method.getServiceName()) || mayWait(method); }
 
-  /** The client calls this one only for {@link UncachedReports}. */
-  private static boolean isReport(MethodDescriptor<?, ?> method) { return method == DriverServiceGrpc.getReleaseLeaseMethod(); }
-
-  /** Whether the call may wait for another caller's load. */
+  /** Whether the call may wait for another caller's load, or for an element of a list. */
   static boolean mayWait(MethodDescriptor<?, ?> method) {
-    return "GetOrLease".equals(method.getBareMethodName()) || DriverServiceGrpc.getGetMethod().getFullMethodName().equals(method.getFullMethodName());
+    return "GetOrLease".equals(method.getBareMethodName()) || WAITS.contains(method.getFullMethodName());
   }
 
   /** Takes a method that {@link #isRouted}. */
   static boolean isWrite(MethodDescriptor<?, ?> method) {
-    return !READS.contains(method.getBareMethodName()) && !LONG_READS.contains(method.getBareMethodName()) && !isReport(method);
+    return !READS.contains(method.getBareMethodName()) && !LONG_READS.contains(method.getBareMethodName()) && method != CollectionDriverServiceGrpc.getListPopMethod();
   }
 
-  /** The channels to two members that are usable, chosen at random. */
-  List<Channel> someMembers() { return routes.shuffled().limit(2).<Channel>map(link -> link.channel).toList(); }
+  /** Reports true when a call leaves, and false if gRPC then learns that the node has not seen it. */
+  static ClientStreamTracer.Factory tracerOfSending(Consumer<Boolean> onSent) {
+    return new ClientStreamTracer.Factory() {
+      @Override public ClientStreamTracer newClientStreamTracer(ClientStreamTracer.StreamInfo info, Metadata headers) {
+        if (info.isTransparentRetry()) onSent.accept(false);
+        return new ClientStreamTracer() {
+          @Override public void streamCreated(Attributes transport, Metadata headers) { onSent.accept(true); }
+        };
+      }
+    };
+  }
+
+  /** Two members that are usable, chosen at random. */
+  List<Route> someMembers() { return routes.shuffled().limit(2).map(Route.class::cast).toList(); }
 
   /** The members are asked too, since the application's addresses may all be those of nodes that have gone. */
   private void refresh() {
-    Runnable askMembers = () -> someMembers().forEach(member -> describe(member, view -> {
+    Runnable askMembers = () -> someMembers().forEach(member -> describe(member.channel(), view -> {
       if (view.getClusterId().equals(topology.getClusterId())) update(view);
     }, status -> {}));
     describe(any, view -> {
@@ -149,7 +162,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
     routes = new Routes(routes.ring.epoch == topology.getRingEpoch() ? routes.ring : new Ring(topology), alive);
     for (var each = links.values().iterator(); each.hasNext(); ) {
       var link = each.next();
-      if (alive.get(link.nodeId) == link || !link.calls.isEmpty()) continue; // Open calls still need probes.
+      if (alive.get(link.nodeId) == link || !link.isIdle()) continue; // Open calls still need probes.
       link.shutdown();
       each.remove();
     }
@@ -191,11 +204,16 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       return hash(open >= 0 && close > open + 1 ? key.substring(open + 1, close) : key);
     }
 
-    /** The node ids of the next tokens, the primary's first. Only 32, since no member may be reachable. */
+    /** The node ids of the next tokens, the primary's first. */
     Stream<String> clockwise(String key) {
-      int above = Math.abs(Arrays.binarySearch(tokens, position(key)) + 1);
-      return IntStream.range(0, Math.min(32, owners.length)).mapToObj(i -> owners[(above + i) % owners.length]);
+      int above = above(key);
+      return IntStream.range(0, reach()).mapToObj(i -> owners[(above + i) % owners.length]);
     }
+
+    private int above(String key) { return Math.abs(Arrays.binarySearch(tokens, position(key)) + 1); }
+
+    /** Only so many tokens are looked at, since no member may be reachable. */
+    private int reach() { return Math.min(32, owners.length); }
   }
 
   private record Routes(Ring ring, Map<String, Link> alive) {
@@ -205,32 +223,37 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       return links.stream().filter(Link::isUsable);
     }
 
+    /** Every call on a stream comes through here, and so it has a loop. */
+    Link first(String key, List<? extends Route> tried) {
+      for (int above = ring.above(key), i = 0; i < ring.reach(); i++) {
+        var link = alive.get(ring.owners[(above + i) % ring.owners.length]);
+        if (link != null && !tried.contains(link) && link.isUsable()) return link;
+      }
+      return null;
+    }
+
     /** Any member serves a request without a key. Returns null if none is usable. */
-    Link choose(Object request, Link failed) {
+    Link choose(Object request, List<Link> tried) {
       if (!(request instanceof Message message)) return null;
-      var field = message.getDescriptorForType().findFieldByName("key");
-      var links = field != null && message.getField(field) instanceof String key ? ring.clockwise(key).map(alive::get) : shuffled();
-      return links.filter(link -> link != null && link != failed && link.isUsable()).findFirst().orElse(null);
+      var field = message.getDescriptorForType().findFieldByName(request instanceof PublishRequest ? "topic" : "key");
+      if (field != null && message.getField(field) instanceof String key) return first(key, tried);
+      return shuffled().filter(link -> !tried.contains(link)).findFirst().orElse(null);
     }
   }
 
   /** The channel to one member. Only a probe judges it: a call may be slow or fail because of another node, or a lease. */
-  private final class Link implements Holder.Node {
+  private final class Link extends Route {
     final String clusterId, nodeId;
-    final ManagedChannel channel;
     final Set<Call<?, ?>.Attempt> calls = ConcurrentHashMap.newKeySet();
     volatile Status probed = Status.UNKNOWN;
     volatile boolean hasFailedCall;
     Deadline nextProbe = Deadline.after(0, SECONDS);
-    private Exchange exchange;
 
     Link(String clusterId, Member member) {
+      super(connect(builder, member.getAddress()), timer);
       this.clusterId = clusterId;
       nodeId = member.getNodeId();
-      channel = connect(builder, member.getAddress());
     }
-
-    @Override public ManagedChannel channel() { return channel; }
 
     @Override public Metadata headers() {
       var headers = new Metadata();
@@ -238,23 +261,18 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
       return headers;
     }
 
-    /** Opens the stream when it is first needed, and again when it has ended or is old. */
-    synchronized Exchange exchange() {
-      if (exchange != null && !exchange.isSpent(System.nanoTime())) return exchange;
-      if (exchange != null) exchange.retire();
-      return exchange = new Exchange(channel, headers(), timer);
-    }
+    @Override void doubt() { hasFailedCall = true; }
 
-    synchronized void shutdown() {
-      channel.shutdown();
-      if (exchange != null) exchange.retire();
-    }
+    boolean isUsable() { return probed.isOk() && isConnected(); }
 
-    boolean isUsable() { return probed.isOk() && channel.getState(true) == ConnectivityState.READY; }
+    boolean isIdle() { return calls.isEmpty() && (currentExchange() == null || currentExchange().isIdle()); }
+
+    private boolean isSlow() { return calls.stream().anyMatch(call -> call.slow.isExpired()) || currentExchange() != null && currentExchange().isSlow(); }
 
     void probeIfInDoubt() {
-      if (!nextProbe.isExpired() || probed.isOk() && !hasFailedCall && calls.stream().noneMatch(call -> call.slow.isExpired())) return;
-      if (calls.isEmpty() && Set.of(ConnectivityState.IDLE, ConnectivityState.CONNECTING).contains(channel.getState(true))) return;
+      var channel = channel();
+      if (!nextProbe.isExpired() || probed.isOk() && !hasFailedCall && !isSlow()) return;
+      if (isIdle() && Set.of(ConnectivityState.IDLE, ConnectivityState.CONNECTING).contains(channel.getState(true))) return;
       nextProbe = Deadline.after(1, SECONDS);
       hasFailedCall = false;
       channel.resetConnectBackoff(); // It grows to two minutes.
@@ -267,7 +285,9 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
     void judge(Status status) {
       if (!status.isOk() && status.getCode() != probed.getCode()) LOG.info("bypassing " + nodeId + ": " + status);
       probed = status;
-      if (status.getCode() == Status.Code.DEADLINE_EXCEEDED) calls.forEach(call -> call.abandon());
+      if (status.getCode() != Status.Code.DEADLINE_EXCEEDED) return;
+      calls.forEach(call -> call.abandon());
+      if (currentExchange() != null) currentExchange().abandon();
     }
   }
 
@@ -305,7 +325,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
 
     synchronized boolean send(Link failed) {
       if (isCancelled) return false;
-      var link = isRouted && attempts++ < (isRead ? 1 : 2) ? routes.choose(request, failed) : null;
+      var link = isRouted && attempts++ < (isRead ? 1 : 2) ? routes.choose(request, failed == null ? List.of() : List.of(failed)) : null;
       var attempt = link == null ? null : new Attempt(link);
       var call = current = link == null ? any.newCall(method, options) : attempt.call;
       var copy = new Metadata();
@@ -332,28 +352,8 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
         if (isRead) { // Half of a short deadline is left for another node.
           deadline = deadline == null ? slow : slow.minimum(Deadline.after(deadline.timeRemaining(NANOSECONDS) / 2, NANOSECONDS));
         }
-        var limited = options.withDeadline(deadline);
-        var streamed = options.getOption(Exchange.PERMISSION) == null ? null : streamed(limited);
-        call = streamed != null ? streamed : unary(limited);
+        call = link.channel().newCall(method, options.withDeadline(deadline).withoutWaitForReady().withStreamTracerFactory(tracerOfSending(isSent -> wasSent = isSent)));
         link.calls.add(this);
-      }
-
-      private ClientCall<Q, R> streamed(CallOptions options) {
-        var given = options.getOption(Exchange.PERMISSION);
-        var permission = new Exchange.Permission(given.expiresAt(), given.onSent().andThen(isSent -> wasSent = isSent));
-        return link.exchange().newCall(method, request, options, permission);
-      }
-
-      private ClientCall<Q, R> unary(CallOptions options) {
-        var tracer = new ClientStreamTracer.Factory() {
-          @Override public ClientStreamTracer newClientStreamTracer(ClientStreamTracer.StreamInfo info, Metadata headers) {
-            if (info.isTransparentRetry()) wasSent = false; // gRPC knows that the node has not seen the call.
-            return new ClientStreamTracer() {
-              @Override public void streamCreated(Attributes transport, Metadata headers) { wasSent = true; }
-            };
-          }
-        };
-        return link.channel.newCall(method, options.withoutWaitForReady().withStreamTracerFactory(tracer));
       }
 
       void abandon() {

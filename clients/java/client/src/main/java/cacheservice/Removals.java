@@ -78,8 +78,14 @@ public final class Removals {
   public CompletableFuture<Boolean> attempt(Name name) {
     return switch (name.kind) {
       case KEY -> client.delete(name.text, client.nodes.executor);
-      case TAG -> client.invalidateTags(List.of(name.text)).thenApply(removed -> removed > 0);
-      case PREFIX -> client.invalidatePattern(name.text).thenApply(removed -> removed > 0);
+      case TAG ->
+          client
+              .invalidateTags(List.of(name.text), 0, client.nodes.executor)
+              .thenApply(removed -> removed > 0);
+      case PREFIX ->
+          client
+              .invalidatePattern(name.text, 0, client.nodes.executor)
+              .thenApply(removed -> removed > 0);
     };
   }
 

@@ -2,9 +2,8 @@ package cacheservice;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
-import cacheservice.driver.v1.DriverServiceGrpc;
-import cacheservice.driver.v1.LeaseOptions;
-import cacheservice.v1.*;
+import cacheservice.driver.v1.*;
+import cacheservice.v1.SetOutcome;
 import com.google.protobuf.ByteString;
 import java.util.concurrent.CompletableFuture;
 
@@ -39,7 +38,7 @@ public final class Reservation {
 
   /** @param since null if the value will be read from now on */
   static CompletableFuture<Reservation> take(StoredClient client, Scope scope, String key, ReadTime since) {
-    return client.read(key).thenCompose(entry -> switch (entry.getOutcome()) {
+    return completedFuture(key).thenCompose(_ -> client.readEntry(key, client.nodes.executor)).thenCompose(entry -> switch (entry.getOutcome()) {
       case GET_OUTCOME_HIT, GET_OUTCOME_STALE -> completedFuture(since != null && !isOlder(entry, since)
           ? LOST : new Reservation(client, scope, key, entry.getVersion(), entry.getValue().equals(PLACEHOLDER)));
       default -> since != null ? placeIfUnchanged(client, scope, key, since)
@@ -54,19 +53,18 @@ public final class Reservation {
   /** Only a write with a lease can have an age. This lease makes nobody wait, and so needs no release. */
   private static CompletableFuture<Reservation> placeIfUnchanged(StoredClient client, Scope scope, String key, ReadTime since) {
     var watch = LeaseOptions.newBuilder().setWatches(true).setUnbraked(true).setJoinsQuery(true);
-    var read = cacheservice.driver.v1.GetRequest.newBuilder().setKey(key).setLease(watch).setTicket(1).build(); // No second miss is counted.
-    return client.nodes.call(DriverServiceGrpc.getGetMethod(), Nodes.Kind.PLAIN, client.nodes.timeout, read).thenCompose(granted -> {
+    var read = GetRequest.newBuilder().setKey(key).setLease(watch).setTicket(1).build(); // No second miss is counted.
+    return client.nodes.call(Operation.of(read)).thenApply(KeyResult::getGet).thenCompose(granted -> {
       if (granted.getLeaseToken().isEmpty()) return completedFuture(LOST);
       var request = placeholder(key).setLeaseToken(since.appendAge(granted.getLeaseToken(), System.nanoTime())).build();
-      return client.nodes.call(CacheServiceGrpc.getSetMethod(), Nodes.Kind.PLAIN, client.nodes.timeout, request)
-          .thenApply(response -> of(client, scope, key, response));
+      return client.nodes.call(Operation.of(request), client.nodes.timeout, client.nodes.executor).thenApply(result -> of(client, scope, key, result.getSet()));
     });
   }
 
   static SetRequest.Builder placeholder(String key) { return SetRequest.newBuilder().setKey(key).setValue(PLACEHOLDER).setTtlSeconds(TTL_SECONDS); }
 
   static Reservation of(StoredClient client, Scope scope, String key, SetResponse placed) {
-    return placed != null && placed.getOutcome() == SetOutcome.SET_OUTCOME_STORED ? new Reservation(client, scope, key, placed.getVersion(), true) : LOST;
+    return placed.getOutcome() == SetOutcome.SET_OUTCOME_STORED ? new Reservation(client, scope, key, placed.getVersion(), true) : LOST;
   }
 
   /** The version that the entry must keep, or 0 if the reservation is known to be lost. */
@@ -91,8 +89,7 @@ public final class Reservation {
   /** Removes the placeholder, if there is one and it has not been replaced. */
   public CompletableFuture<Void> cancel() {
     if (!isVacant || !client.isAvailable()) return completedFuture(null);
-    return client.delete(DeleteRequest.newBuilder().setKey(key).setIfVersion(version), client.nodes.timeout, client.nodes.executor)
-        .handle((response, error) -> null);
+    return client.discard(key, version, DeleteCause.DELETE_CAUSE_UNSPECIFIED, client.nodes.timeout).handle((response, error) -> null);
   }
 
   private CompletableFuture<Reservation> replace(SetRequest.Builder entry) {

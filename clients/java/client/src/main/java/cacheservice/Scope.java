@@ -3,11 +3,13 @@ package cacheservice;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import cacheservice.CacheServiceException.InvalidArgument;
+import io.grpc.Context;
 import java.math.BigInteger;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.Optional;
 import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
 
 /**
  * The tenant of one call, and how its keys and tags are stored. It is the only place that knows the spelling under
@@ -52,7 +54,13 @@ public final class Scope {
   /** Returns the key as it is stored. */
   public String key(String key) {
     if (tenants == null || key.isEmpty()) return key;
-    if (isShared(key)) return callerKey(key).equals(key) ? key : refuseMarked(key);
+    return isShared(key) ? unmarked(key) : own(key);
+  }
+
+  /** Returns the key of a shared entry or a lock, unless it could be a tenant's. */
+  String unmarked(String key) { return tenants == null || callerKey(key).equals(key) ? key : refuseMarked(key); }
+
+  private String own(String key) {
     int colon = key.indexOf(':');
     return colon < 0 ? key + markFor(key) : key.substring(0, colon + 1) + markFor(key) + key.substring(colon);
   }
@@ -88,6 +96,24 @@ public final class Scope {
     return inNamespaces("");
   }
 
+  /** Returns what all keys that a pattern covers begin with. */
+  static String prefixOf(String pattern) { return pattern.contains(FILTER) ? pattern.substring(0, pattern.indexOf(FILTER)) : pattern; }
+
+  /** Returns the prefix for a scan. Without a colon, it also finds other tenants' keys, which {@link #lists} leaves out. */
+  String scanned(String prefix) {
+    if (isShared(prefix) || prefix.contains(":")) return key(prefix);
+    markFor(prefix);
+    return prefix;
+  }
+
+  /** Whether a scan of the caller's prefix lists a stored key. */
+  boolean lists(String prefix, String stored) { return isShared(prefix) || own(callerKey(stored)).equals(stored) && callerKey(stored).startsWith(prefix); }
+
+  String namedKey(String stored) { return tenants == null ? stored : callerKey(stored); }
+
+  /** A tag that was shortened stays as it is stored. */
+  String namedTag(String stored) { return hasTenant() && stored.endsWith(mark) ? stored.substring(0, stored.length() - mark.length()) : stored; }
+
   /** Returns a stored key as its caller has named it. */
   public static String callerKey(String stored) {
     int colon = stored.indexOf(':');
@@ -106,6 +132,28 @@ public final class Scope {
     else tenants.bind(tenant, task);
   }
 
+  /** Whether {@link #run} can take the tenant to another thread. */
+  boolean canFollow() { return tenants == null || tenants.canBind(); }
+
+  /** What the caller chains to the result runs for this tenant and in its context, so that a loader's next load is still a nested one. */
+  <T> CompletableFuture<T> inContext(CompletableFuture<T> source) { return completing(source, new CompletableFuture<>()); }
+
+  /** Like {@link #inContext}, but the result cannot be cancelled. */
+  <T> CompletableFuture<T> written(CompletableFuture<T> write) {
+    return completing(write, new CompletableFuture<>() {
+      @Override public boolean cancel(boolean mayInterrupt) { return false; }
+    });
+  }
+
+  private <T> CompletableFuture<T> completing(CompletableFuture<T> source, CompletableFuture<T> result) {
+    var context = Context.current();
+    source.whenComplete((value, error) -> context.run(() -> run(() -> {
+      if (error == null) result.complete(value);
+      else result.completeExceptionally(Nodes.unwrapped(error));
+    })));
+    return result;
+  }
+
   /** Returns the scope that a call would get now, in this thread. It has no tenant if the source fails. */
   public Scope here() {
     try {
@@ -122,7 +170,7 @@ public final class Scope {
   public void requireCurrent() {
     if (isCurrent()) return;
     throw new IllegalStateException("a loader would run in a thread that lacks its caller's tenant. "
-        + "Give Tenants.of the ThreadLocal or the Context.Key itself, so that the tenant can follow the load");
+        + "Give Tenants.of the ScopedValue, ThreadLocal or Context.Key itself, so that the tenant can follow the load");
   }
 
   @Override public boolean equals(Object other) { return other instanceof Scope scope && tenants == scope.tenants && mark.equals(scope.mark); }

@@ -17,7 +17,7 @@ import java.util.stream.Stream;
  */
 public final class Tenants {
   private final Supplier<?> source;
-  /** Runs a task while the source returns the given value, if it can be told to. */
+  /** Runs a task while the source returns the given value. Null if it cannot be told to. */
   private final BiConsumer<Object, Runnable> binding;
   final List<String> shared;
 
@@ -46,11 +46,20 @@ public final class Tenants {
     return new Tenants(key::get, (tenant, task) -> Context.current().withValue(key, (T) tenant).run(task), List.of());
   }
 
+  /** The client binds the value in its own threads, as it does a ThreadLocal. Where it is not bound, there is no tenant. */
+  @SuppressWarnings("unchecked")
+  public static <T> Tenants of(ScopedValue<T> value) {
+    return new Tenants(() -> value.isBound() ? value.get() : null, (tenant, task) -> {
+      if (tenant == null && !value.isBound()) task.run();
+      else ScopedValue.where(value, (T) tenant).run(task);
+    }, List.of());
+  }
+
   /**
    * Each call runs the function in its caller's thread. The client cannot take such a tenant along, so a loader that
    * would run in a thread where the function names another one fails with an IllegalStateException instead.
    */
-  public static Tenants of(Supplier<?> current) { return new Tenants(Objects.requireNonNull(current), (tenant, task) -> task.run(), List.of()); }
+  public static Tenants of(Supplier<?> current) { return new Tenants(Objects.requireNonNull(current), null, List.of()); }
 
   /** Returns a copy for which the keys and tags that begin with one of these prefixes also belong to no tenant. */
   public Tenants shared(String... prefixes) { return shared(List.of(prefixes)); }
@@ -73,5 +82,10 @@ public final class Tenants {
   /** The scope of the current tenant. */
   public Scope scope() { return new Scope(this, source.get()); }
 
-  void bind(Object tenant, Runnable task) { binding.accept(tenant, task); }
+  boolean canBind() { return binding != null; }
+
+  void bind(Object tenant, Runnable task) {
+    if (canBind()) binding.accept(tenant, task);
+    else task.run();
+  }
 }

@@ -1,10 +1,13 @@
 package cacheservice;
 
+import cacheservice.CacheServiceException.InvalidArgument;
 import cacheservice.CacheServiceException.UndecodableValue;
 import cacheservice.v1.GetOutcome;
 import com.google.protobuf.ByteString;
 import java.io.ByteArrayOutputStream;
 import java.io.IOException;
+import java.util.Arrays;
+import java.util.Objects;
 import java.util.zip.DataFormatException;
 import java.util.zip.DeflaterOutputStream;
 import java.util.zip.Inflater;
@@ -45,15 +48,45 @@ final class Values {
     }
   }
 
+  static <T> ByteString encode(String key, T value, ValueCodec<T> codec, int compressAbove) {
+    if (value == null) throw new InvalidArgument("a value for " + Log.quoted(key) + " must not be null");
+    try {
+      return wrap(codec.encode(value), compressAbove);
+    } catch (Exception error) {
+      throw (InvalidArgument) new InvalidArgument("the value of " + Log.quoted(key) + " cannot be encoded: " + error).initCause(error);
+    }
+  }
+
   /** Returns null for a miss. */
   static <T> Cached<T> decode(String key, GetOutcome outcome, ByteString stored, ValueCodec<T> codec) {
     if (outcome == GetOutcome.GET_OUTCOME_ABSENT) return new Cached<>(null, false);
     if (outcome != GetOutcome.GET_OUTCOME_HIT && outcome != GetOutcome.GET_OUTCOME_STALE) return null;
     if (stored.equals(Reservation.PLACEHOLDER)) return null;
+    return new Cached<>(decode(key, stored, codec), outcome == GetOutcome.GET_OUTCOME_STALE);
+  }
+
+  static <T> T decode(String key, ByteString stored, ValueCodec<T> codec) {
     try {
-      return new Cached<>(codec.decode(unwrap(stored)), outcome == GetOutcome.GET_OUTCOME_STALE);
+      return codec.decode(unwrap(stored));
     } catch (Exception | LinkageError error) {
       throw (UndecodableValue) new UndecodableValue("the value of " + Log.quoted(key) + " cannot be decoded: " + error).initCause(error);
+    }
+  }
+
+  /** Returns null for an undecodable value. */
+  static <T> T valueOrNull(String key, ByteString stored, ValueCodec<T> codec) {
+    var found = decodeOrMiss(key, GetOutcome.GET_OUTCOME_HIT, stored, codec);
+    return found == null ? null : found.value();
+  }
+
+  /** Allows for another process that encodes an equal value differently, and for classes without {@code equals}. */
+  static <T> boolean areEqual(ByteString cached, ByteString loaded, ValueCodec<T> codec) {
+    if (cached.equals(loaded)) return true;
+    try {
+      T one = codec.decode(unwrap(cached)), other = codec.decode(unwrap(loaded));
+      return Objects.deepEquals(one, other) || Arrays.equals(codec.encode(one), codec.encode(other));
+    } catch (Exception error) {
+      return false;
     }
   }
 

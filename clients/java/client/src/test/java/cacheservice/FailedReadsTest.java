@@ -9,9 +9,9 @@ import cacheservice.v1.*;
 import io.grpc.*;
 import io.grpc.MethodDescriptor;
 import io.grpc.stub.ClientCalls;
+import java.time.Duration;
 import java.util.*;
 import java.util.concurrent.*;
-import java.util.concurrent.atomic.AtomicBoolean;
 import org.junit.jupiter.api.*;
 
 /** A read that fails is never in doubt, as a write is. */
@@ -43,14 +43,11 @@ class FailedReadsTest {
 
   @Test void aReadThatIsLostOnTheStreamFailsBeforeItsAttemptExpires() throws Exception {
     var node = Fixtures.startNode();
-    try (var client = CacheClient.builder(node.inputReader().readLine()).build()) {
+    try (var client = CacheClient.builder(node.inputReader().readLine()).timeout(Duration.ofSeconds(30)).build()) {
       var nodes = client.stored.nodes;
-      var isOpen = new AtomicBoolean();
-      var options = CallOptions.DEFAULT.withDeadlineAfter(50, SECONDS).withExecutor(Runnable::run)
-          .withOption(Exchange.PERMISSION, new Exchange.Permission(0, isOpen::set));
-      while (!isOpen.get()) ClientCalls.futureUnaryCall(nodes.router.newCall(ExchangeForm.GET_VALUE, options), READ).get();
+      client.get(READ.getKey(), ValueCodec.bytes());
       assertEquals(0, new ProcessBuilder("sh", "-c", "kill -STOP " + node.pid()).start().waitFor());
-      var read = nodes.call(ExchangeForm.GET_VALUE, Nodes.Kind.WAITING, 3_600 * SECOND, READ);
+      var read = nodes.call(Operation.value(READ.getKey(), false).as(Call.Kind.WAITING), 3_600 * SECOND, Call.DIRECT);
       node.destroyForcibly();
       assertEquals(Unavailable.class, assertThrows(CompletionException.class, read::join).getCause().getClass());
     } finally {

@@ -13,6 +13,7 @@ import java.util.concurrent.Callable;
 /** The test vectors, and a real node that ends with the JVM. */
 public final class Fixtures {
   static final Path ROOT = Path.of("../../..").toAbsolutePath();
+  static final String PYTHON = System.getProperty("python", ROOT + "/.venv/bin/python");
   private static Process node;
   private static String address;
 
@@ -48,7 +49,7 @@ public final class Fixtures {
             print(cluster.addresses[0], flush=True)
             sys.stdin.read()
         """;
-    return new ProcessBuilder(System.getProperty("python", ROOT + "/.venv/bin/python"), "-c", script)
+    return new ProcessBuilder(PYTHON, "-c", script)
         .directory(ROOT.toFile()).redirectError(ProcessBuilder.Redirect.INHERIT).start();
   }
 

@@ -116,19 +116,6 @@ class NearCacheTest {
     for (var reader : readers) reader.get();
   }
 
-  @Test void writesThatMayWaitGoApartAndDelayNoOthers() {
-    var sent = new ArrayList<List<String>>();
-    var waiting = new CompletableFuture<Long>();
-    var total = new Batches<String>(String::length, batch -> {
-      sent.add(batch);
-      return batch.contains("a:1") ? waiting : CompletableFuture.completedFuture((long) batch.size());
-    }).apart(List.of("a:1", "x:1", "b:1", "a:2", "y:1"), row -> row.matches("[ab]:.*") ? StoredClient.namespaceOf(row) : null);
-    assertEquals(Set.of(List.of("a:1", "a:2"), List.of("b:1"), List.of("x:1", "y:1")), Set.copyOf(sent));
-    assertFalse(total.isDone());
-    waiting.complete(2L);
-    assertEquals(5, total.join());
-  }
-
   @Test void metrics() throws Exception {
     var reader = InMemoryMetricReader.create();
     var telemetry = OpenTelemetrySdk.builder().setMeterProvider(SdkMeterProvider.builder().registerMetricReader(reader).build()).build();

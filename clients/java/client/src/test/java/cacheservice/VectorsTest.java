@@ -9,6 +9,7 @@ import com.google.protobuf.util.JsonFormat;
 import java.math.BigInteger;
 import java.sql.SQLException;
 import java.util.Date;
+import java.util.HashMap;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.Locale;
@@ -93,6 +94,24 @@ class VectorsTest {
         int number = each.has("number") ? each.get("number").getAsInt() : 0;
         var kind = SqlStates.kindOf(new SQLException("", each.get("state").getAsString(), number));
         assertEquals("ERROR_KIND_" + each.get("kind").getAsString(), kind == null ? "ERROR_KIND_UNKNOWN" : kind.name(), each.toString());
+      }
+    }
+  }
+
+  @Test void origins() throws Exception {
+    for (var story : Fixtures.vectors("origin.json", "stories")) {
+      var share = new Origins.Share();
+      share.configure(story.get("max_concurrent_loads").getAsInt(), story.get("loading_clients").getAsInt());
+      var permits = new HashMap<Integer, Object>();
+      for (var step : Fixtures.objects(story, "steps")) {
+        double now = step.get("at").getAsDouble();
+        int admitted = 0;
+        for (int load = step.get("first").getAsInt(); load <= step.get("last").getAsInt(); load++) {
+          if (!step.get("do").getAsString().equals("begin")) share.free(permits.remove(load), now);
+          else if (permits.compute(load, (_, _) -> share.begin(now)) != null) admitted++;
+        }
+        assertEquals(step.get("admitted").getAsInt(), admitted, story.get("name") + " " + step);
+        assertEquals(step.get("limit").isJsonNull() ? Double.POSITIVE_INFINITY : step.get("limit").getAsDouble(), share.limit, 1e-6);
       }
     }
   }

@@ -156,7 +156,8 @@ public final class Holder {
     return false;
   }
 
-  private boolean covers(String key) { return option.isOn() && (isNamed(key) || isExact(key)); }
+  /** Whether the key may have a copy. */
+  public boolean covers(String key) { return option.isOn() && (isNamed(key) || isExact(key)); }
 
   public NearCache.Stats stats() { return copies.stats(); }
 
