@@ -17,6 +17,7 @@ import io.micrometer.core.instrument.MeterRegistry;
 import io.micrometer.core.instrument.Tags;
 import io.micrometer.core.instrument.binder.MeterBinder;
 import io.micrometer.core.instrument.binder.cache.CacheMeterBinder;
+import io.opentelemetry.api.OpenTelemetry;
 import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanFactoryPostProcessor;
@@ -27,6 +28,7 @@ import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnProperty;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
 import org.springframework.boot.autoconfigure.ssl.SslProperties;
 import org.springframework.boot.context.properties.EnableConfigurationProperties;
@@ -42,6 +44,7 @@ import org.springframework.core.type.AnnotatedTypeMetadata;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpStatus;
 import org.springframework.http.ResponseEntity;
+import org.springframework.util.ClassUtils;
 import org.springframework.web.bind.annotation.ControllerAdvice;
 import org.springframework.web.bind.annotation.ExceptionHandler;
 
@@ -71,6 +74,7 @@ public final class CacheserviceAutoConfiguration {
             .nearCache(properties.nearCacheOption())
             .serverName(properties.ssl().serverName())
             .token(properties.token());
+    if (ClassUtils.isPresent("io.opentelemetry.api.OpenTelemetry", context.getClassLoader())) Traces.addTo(builder, context);
     classifiers.orderedStream().forEach(builder::classifier);
     if (properties.ssl().bundle() != null) {
       builder.tls(RenewedTls.credentials(properties.ssl().bundle(), bundles.getObject(), files.getIfAvailable(), context));
@@ -136,6 +140,19 @@ public final class CacheserviceAutoConfiguration {
   static BeanFactoryPostProcessor cacheserviceObservationInstaller(Environment environment) {
     JdbcSettings jdbc = Binder.get(environment).bindOrCreate("cacheservice.jdbc", JdbcSettings.class);
     return beans -> Observation.install(beans, jdbc.observe(), jdbc.readOnlyFunctions());
+  }
+
+  @Bean
+  @ConditionalOnProperty(name = "management.health.cacheservice.enabled", matchIfMissing = true)
+  static BeanFactoryPostProcessor cacheserviceHealthIndicatorInstaller() {
+    return HealthIndicators::register;
+  }
+
+  /** A class of its own, because OpenTelemetry may be absent. */
+  private static final class Traces {
+    static void addTo(CacheClient.Builder builder, ApplicationContext context) {
+      context.getBeanProvider(OpenTelemetry.class).ifUnique(builder::tracing);
+    }
   }
 
   /** It serves both MVC and WebFlux, and comes before an application's handler for all exceptions. */

@@ -11,6 +11,7 @@ import cacheservice.Scope;
 import cacheservice.Tenants;
 import cacheservice.Uncached;
 import cacheservice.ValueCodec;
+import cacheservice.spring.CacheserviceProperties.CacheSettings;
 import cacheservice.spring.Transaction.Held;
 import cacheservice.spring.reads.Reads;
 import cacheservice.spring.reads.Sharing;
@@ -51,10 +52,8 @@ final class CacheserviceCache implements Cache {
   final Map<String, Thread> openFutures = new ConcurrentHashMap<>();
   /** It takes keys as they are stored. */
   final CacheClient client;
-  final ValueFormat format;
+  final EntryFormat format;
   final Evictions evictions;
-  /** For the result of a method, which expires by default. */
-  final EntryOptions<Object> loadedOptions;
   private final String name;
   private final CacheClient view;
   private final KeySpelling keys;
@@ -62,24 +61,25 @@ final class CacheserviceCache implements Cache {
   private final Scope commonScope;
   /** The shared prefixes that cover a part of this cache. */
   private final List<String> sharedParts;
-  private final Duration timeToLive;
+  private final Duration timeToLive, lease, maxWait;
   private final EntryOptions<Object> putOptions;
   private final AtomicLong lastWarning = new AtomicLong(System.nanoTime() - WARNING_NANOS);
 
   CacheserviceCache(
-      String name, CacheserviceProperties properties, CacheClient view, ValueFormat format, Evictions evictions) {
+      String name, CacheserviceProperties properties, CacheClient view, EntryFormat format, Evictions evictions) {
     this.name = name;
     this.view = view;
     this.format = format;
     this.evictions = evictions;
-    keys = new KeySpelling(properties.prefix(), name);
+    keys = new KeySpelling(properties.prefix(), name, !(format instanceof JsonFormat));
     client = view.withoutTenants();
     Scope nobody = view == client ? Scope.PLAIN : view.forTenant(null).scope();
     commonScope = nobody.isShared(prefix()) ? nobody : null;
     sharedParts = view.tenants().map(Tenants::sharedPrefixes).orElse(List.of()).stream().filter(part -> part.startsWith(prefix())).toList();
-    timeToLive = properties.timeToLive(name);
+    timeToLive = properties.of(name, CacheSettings::timeToLive, properties.timeToLive());
+    lease = properties.of(name, CacheSettings::lease, properties.lease());
+    maxWait = properties.of(name, CacheSettings::maxWait, properties.maxWait());
     putOptions = options(format.codec(ResolvableType.NONE));
-    loadedOptions = putOptions.loaded();
   }
 
   @Override
@@ -147,7 +147,27 @@ final class CacheserviceCache implements Cache {
 
   <T> EntryOptions<T> options(ValueCodec<T> codec) {
     var options = EntryOptions.of(codec);
+    if (lease != null) options = options.lease(lease);
+    if (maxWait != null) options = options.maxWait(maxWait);
     return timeToLive == null ? options : options.ttl(timeToLive).absentTtl(timeToLive);
+  }
+
+  /** For a read. It throws instead of letting JSON become a map, which the caller would cast. */
+  ValueCodec<Object> codecFor(ResolvableType type) {
+    if (format.needsType() && type.toClass() == Object.class) {
+      throw new IllegalStateException("the cache " + name + " has JSON, and so needs a method with a declared result, or get(key, type)");
+    }
+    return format.codec(type);
+  }
+
+  /** For a value that may not be the method's own, as behind a decorator. Only JSON has to go by the type. */
+  private ResolvableType ifNeeded(ResolvableType type) {
+    return format.needsType() ? type : ResolvableType.NONE;
+  }
+
+  /** For the result of a method, which expires by default. */
+  EntryOptions<Object> loadedOptions(ResolvableType type) {
+    return options(format.codec(ifNeeded(type))).loaded();
   }
 
   /** Returns the transaction of this thread, or null. */
@@ -169,7 +189,7 @@ final class CacheserviceCache implements Cache {
     BooleanSupplier isKept = DecoratedCall.loads(this, spelled);
     try {
       if (isKept == null) return loader.call();
-      var call = new Load.Call(scope, key, spelled, ResolvableType.NONE, value -> isKept.getAsBoolean(), DecoratedCall.arguments());
+      var call = new Load.Call(scope, key, spelled, ifNeeded(DecoratedCall.type()), value -> isKept.getAsBoolean(), DecoratedCall.arguments());
       return (T) Load.of(this, call, transaction()).get(loader);
     } catch (Exception error) {
       // After any other exception, a CacheErrorHandler could have Spring run a load that was refused.
@@ -191,10 +211,10 @@ final class CacheserviceCache implements Cache {
   }
 
   /** Stores a value that was loaded without a lease. */
-  void fill(String key, Object value, Reservation reservation, Transaction transaction, Reads reads) {
+  void fill(String key, Object value, ResolvableType type, Reservation reservation, Transaction transaction, Reads reads) {
     byte[] loaded;
     try {
-      loaded = encode(value, ResolvableType.NONE);
+      loaded = encode(value, ifNeeded(type));
     } catch (Exception error) {
       warn("could not store a value", error);
       drop(key, value, reservation, Uncached.UNSTORABLE);
@@ -250,17 +270,21 @@ final class CacheserviceCache implements Cache {
 
   @Override
   public ValueWrapper get(Object key) {
+    return read(key, DecoratedCall.type());
+  }
+
+  private ValueWrapper read(Object key, ResolvableType type) {
     Scope scope = scope();
     String spelled = spellForRead(scope, key);
     boolean isAlone = !DecoratedCall.reads(this, spelled);
     if (spelled == null && isAlone) client.countUncached(keys.spell(key), Uncached.NO_TENANT);
-    return lookup(spelled, ResolvableType.NONE, transaction(), isAlone).join();
+    return lookup(spelled, ifNeeded(type), transaction(), isAlone).join();
   }
 
   @Override
   @SuppressWarnings("unchecked")
   public <T> T get(Object key, Class<T> type) {
-    ValueWrapper found = get(key);
+    ValueWrapper found = read(key, type == null ? ResolvableType.NONE : ResolvableType.forClass(type));
     Object value = found == null ? null : found.get();
     Assert.state(
         value == null || type == null || ClassUtils.isAssignableValue(type, value), () -> "the cached value is no " + type);
@@ -287,7 +311,7 @@ final class CacheserviceCache implements Cache {
   private CompletableFuture<ValueWrapper> lookup(String key, ResolvableType type, Transaction transaction, boolean countsMiss) {
     if (key == null || isChanged(key, transaction) || isOutdated(key)) return CompletableFuture.completedFuture(null);
     return client
-        .findAsync(key, format.codec(type))
+        .findAsync(key, codecFor(type))
         .handle(
             (found, error) -> {
               if (error != null) warn("could not be read", unwrap(error));
@@ -368,7 +392,7 @@ final class CacheserviceCache implements Cache {
   @Override
   public ValueWrapper putIfAbsent(Object key, Object value) {
     String spelled = spell(scope(), key);
-    var options = options(format.codecOfAdded());
+    var options = options(format.codecOfAdded(value));
     for (int attempt = 0; attempt < 3; attempt++) {
       if (client.setIfAbsent(spelled, value, options)) {
         puts.increment();

@@ -2,18 +2,22 @@ package cacheservice.spring;
 
 import cacheservice.CacheClient;
 import cacheservice.Tenants;
+import cacheservice.spring.CacheserviceProperties.CacheSettings;
+import cacheservice.spring.CacheserviceProperties.Format;
 import java.util.ArrayList;
 import java.util.Collection;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Consumer;
+import java.util.function.Supplier;
 import org.springframework.boot.autoconfigure.AutoConfigurationPackages;
 import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.Lifecycle;
 import org.springframework.util.ClassUtils;
+import org.springframework.util.function.SingletonSupplier;
 
 /**
  * Spring's caches in a cacheservice cluster. A cache exists as soon as it is named. See docs/guides/spring.md.
@@ -35,6 +39,7 @@ public final class CacheserviceCacheManager implements CacheManager, AutoCloseab
   final CacheClient client;
   private final CacheserviceProperties properties;
   private final ValueFormat format;
+  private final Supplier<JsonFormat> json;
   private final Map<String, CacheserviceCache> caches = new ConcurrentHashMap<>();
   private final List<Consumer<CacheserviceCache>> listeners = new ArrayList<>();
 
@@ -47,6 +52,8 @@ public final class CacheserviceCacheManager implements CacheManager, AutoCloseab
     if (AutoConfigurationPackages.has(beans)) packages.addAll(AutoConfigurationPackages.get(beans));
     boolean hasHibernate = ClassUtils.isPresent("org.hibernate.Hibernate", getClass().getClassLoader());
     format = new ValueFormat(packages, context.getClassLoader(), hasHibernate ? new HibernateValues(context) : null);
+    json = SingletonSupplier.of(() -> new JsonFormat(context));
+    if (properties.format() == Format.JSON) json.get(); // Without Jackson, the start fails.
     evictions = new Evictions(client.withoutTenants(), format, () -> !(context instanceof Lifecycle lifecycle) || lifecycle.isRunning());
     properties.caches().keySet().forEach(this::getCache);
   }
@@ -61,7 +68,8 @@ public final class CacheserviceCacheManager implements CacheManager, AutoCloseab
 
   private synchronized CacheserviceCache create(String name) {
     if (!caches.containsKey(name)) {
-      var cache = new CacheserviceCache(name, properties, client, format, evictions);
+      boolean isJson = properties.of(name, CacheSettings::format, properties.format()) == Format.JSON;
+      var cache = new CacheserviceCache(name, properties, client, isJson ? json.get() : format, evictions);
       caches.put(name, cache);
       listeners.forEach(listener -> listener.accept(cache));
     }

@@ -6,10 +6,13 @@ import java.time.Duration;
 import java.time.temporal.ChronoUnit;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
+import java.util.function.Function;
 import java.util.function.Predicate;
 import org.springframework.boot.context.properties.ConfigurationProperties;
 import org.springframework.boot.context.properties.bind.DefaultValue;
 import org.springframework.boot.convert.DurationUnit;
+import org.springframework.util.Assert;
 import org.springframework.util.unit.DataSize;
 
 /**
@@ -18,6 +21,9 @@ import org.springframework.util.unit.DataSize;
  * @param addresses Addresses of one or more nodes, as host:port. The client finds the others.
  * @param prefix Put before the name of each cache, with a slash, so that two services' caches do not mix.
  * @param timeToLive How long an entry is fresh. If the namespace has no default, zero means for ever, and none means about a day for a method's result.
+ * @param format How values are stored. Only json can be shared with the clients of other languages.
+ * @param lease After how long a running method is overdue, so that one more caller runs it. By default it is the namespace's lease_seconds.
+ * @param maxWait How long a caller waits for another's method, by default a minute. If it is set, a caller also waits so long for a permit.
  * @param caches Settings of individual caches, by name.
  * @param allowedPackages Packages whose classes may be cached, besides JPA entities and the application's own package.
  * @param timeout How long a call to the cache may take, with its retries.
@@ -32,6 +38,9 @@ public record CacheserviceProperties(
     List<String> addresses,
     @DefaultValue("") String prefix,
     @DurationUnit(ChronoUnit.SECONDS) Duration timeToLive,
+    @DefaultValue("java") Format format,
+    @DurationUnit(ChronoUnit.SECONDS) Duration lease,
+    @DurationUnit(ChronoUnit.SECONDS) Duration maxWait,
     @DefaultValue Map<String, CacheSettings> caches,
     @DefaultValue List<String> allowedPackages,
     @DefaultValue("2s") @DurationUnit(ChronoUnit.SECONDS) Duration timeout,
@@ -42,19 +51,36 @@ public record CacheserviceProperties(
     @DefaultValue JdbcSettings jdbc) {
 
   public CacheserviceProperties {
-    requireNotNegative(timeToLive);
+    requireValid(timeToLive, lease, maxWait);
+  }
+
+  /** How a cache stores its values. */
+  public enum Format {
+    /** A binary format that keeps classes, and that only this starter reads. */
+    JAVA,
+    /** JSON by the application's Jackson settings, which is decoded by the method's declared type. */
+    JSON
   }
 
   /**
    * The settings of one cache.
    *
    * @param timeToLive How long an entry of this cache is fresh, in place of cacheservice.time-to-live.
+   * @param format How the values of this cache are stored, in place of cacheservice.format.
+   * @param lease In place of cacheservice.lease.
+   * @param maxWait In place of cacheservice.max-wait.
    * @param nearCache Whether to keep copies even if the namespace does not ask for it. They may be up to two seconds old.
    * @param shared Whether all tenants share the entries of this cache.
    */
-  public record CacheSettings(@DurationUnit(ChronoUnit.SECONDS) Duration timeToLive, boolean nearCache, boolean shared) {
+  public record CacheSettings(
+      @DurationUnit(ChronoUnit.SECONDS) Duration timeToLive,
+      Format format,
+      @DurationUnit(ChronoUnit.SECONDS) Duration lease,
+      @DurationUnit(ChronoUnit.SECONDS) Duration maxWait,
+      boolean nearCache,
+      boolean shared) {
     public CacheSettings {
-      requireNotNegative(timeToLive);
+      requireValid(timeToLive, lease, maxWait);
     }
   }
 
@@ -100,14 +126,15 @@ public record CacheserviceProperties(
     return caches.keySet().stream().filter(name -> isChosen.test(caches.get(name))).map(name -> new KeySpelling(prefix, name).start()).toList();
   }
 
-  /** Returns null if none is set. */
-  Duration timeToLive(String cache) {
-    CacheSettings own = caches.get(cache);
-    return own == null || own.timeToLive() == null ? timeToLive : own.timeToLive();
+  /** Returns a cache's own setting, or else the common one, which may be null. */
+  <T> T of(String cache, Function<CacheSettings, T> setting, T common) {
+    return Optional.ofNullable(caches.get(cache)).map(setting).orElse(common);
   }
 
-  private static void requireNotNegative(Duration time) {
-    if (time != null && time.isNegative()) throw new IllegalArgumentException("time-to-live must not be negative");
+  private static void requireValid(Duration timeToLive, Duration lease, Duration maxWait) {
+    Assert.isTrue(timeToLive == null || !timeToLive.isNegative(), "time-to-live must not be negative");
+    Assert.isTrue(lease == null || lease.toMillis() >= 100 && lease.toSeconds() <= 3_600, "lease must be from 100ms to 1h");
+    Assert.isTrue(maxWait == null || maxWait.isPositive(), "max-wait must be above 0");
   }
 
   /** Leaves out the token. */

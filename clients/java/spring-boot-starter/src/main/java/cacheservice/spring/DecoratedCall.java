@@ -8,6 +8,7 @@ import java.util.function.Predicate;
 import org.springframework.cache.Cache;
 import org.springframework.cache.Cache.ValueRetrievalException;
 import org.springframework.cache.Cache.ValueWrapper;
+import org.springframework.core.ResolvableType;
 
 /**
  * One call of a cached method whose cache is a decorator around ours. The decorator may change keys and values, so the
@@ -23,15 +24,17 @@ final class DecoratedCall {
   private final Object key;
   private final Predicate<Object> cacheIf;
   private final Object[] arguments;
+  private final ResolvableType type;
   private CacheserviceCache readCache;
   private String readKey;
   private boolean isLoading, isShared, hasRun, isKept;
 
-  DecoratedCall(Cache decorator, Object key, Predicate<Object> cacheIf, Object[] arguments) {
+  DecoratedCall(Cache decorator, Object key, Predicate<Object> cacheIf, Object[] arguments, ResolvableType type) {
     this.decorator = decorator;
     this.key = key;
     this.cacheIf = cacheIf;
     this.arguments = arguments;
+    this.type = type;
   }
 
   /** Our cache reports a read. Returns whether a load will follow a miss, and count it. */
@@ -55,6 +58,12 @@ final class DecoratedCall {
   static Object[] arguments() {
     DecoratedCall call = CURRENT.get();
     return call != null && call.isLoading ? call.arguments : null;
+  }
+
+  /** Returns what the method caches whose call is reaching our cache, or NONE if there is no such method. */
+  static ResolvableType type() {
+    DecoratedCall call = CURRENT.get();
+    return call == null ? ResolvableType.NONE : call.type;
   }
 
   /** {@code read} and {@code put} call the decorator under Spring's error handler. Throws the method's own exception. */

@@ -36,7 +36,7 @@ final class Evictions {
     this.client = client;
     this.hasStarted = hasStarted;
     queue = client.removals();
-    isAdded = ValueCodec.of(_ -> null, format::isAdded);
+    isAdded = ValueCodec.of(_ -> null, bytes -> JsonFormat.isAdded(bytes) || format.isAdded(bytes));
   }
 
   /** Whether the key's entry still has to be removed, and so is a miss. */

@@ -48,9 +48,16 @@ final class KeySpelling {
 
   private final String namespace;
   private final KeyTemplate template;
+  private final boolean keepsTypesApart;
 
   /** Different prefixes and names give different namespaces, because their slashes and colons are encoded. */
   KeySpelling(String prefix, String name) {
+    this(prefix, name, true);
+  }
+
+  /** Without {@code keepsTypesApart}, the string "42" is the same key as the number, as it is in the other languages. */
+  KeySpelling(String prefix, String name, boolean keepsTypesApart) {
+    this.keepsTypesApart = keepsTypesApart;
     namespace = (prefix.isEmpty() ? "" : URLEncoder.encode(prefix, UTF_8) + "/") + URLEncoder.encode(name, UTF_8);
     Assert.isTrue(!name.isEmpty() && namespace.length() <= 512, "a cache's name and prefix must have 1 to 512 bytes");
     template = KeyTemplate.of(namespace + ":{key}");
@@ -63,7 +70,7 @@ final class KeySpelling {
 
   /** Throws IllegalArgumentException if the key, or a part of it, has no stable spelling. */
   String spell(Object key) {
-    boolean isBare = key instanceof String text && !LIKE_ANOTHER_TYPE.matcher(text).matches();
+    boolean isBare = key instanceof String text && !(keepsTypesApart && LIKE_ANOTHER_TYPE.matcher(text).matches());
     return template.key(isBare ? key : new KeyTemplate.Marked(part(key)));
   }
 

@@ -64,7 +64,7 @@ final class Load {
     this.isShared = isShared;
     key = call.stored() != null ? call.stored() : cache.spellForReport(call.scope(), call.key());
     var shared =
-        cache.options(cache.format.codec(call.type()))
+        cache.options(cache.codecFor(call.type()))
             .unless(
                 value -> {
                   boolean isKept = call.cacheIf().test(value);

@@ -112,7 +112,7 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
         && (!KotlinDetector.isSuspendingFunction(method) || operation.isSync() && !suspendsForPublisher(method))) {
       var call = new Operation(getCacheOperationMetadata(operation, method, targetClass), arguments, target);
       if (call.onlyCache() != null) return call.load(invoker, valueType(method, targetClass));
-      if (!operation.isSync() && !isAsync(method.getReturnType()) && call.hasOnlyDecorator()) return call.loadDecorated(invoker);
+      if (!operation.isSync() && !isAsync(method.getReturnType()) && call.hasOnlyDecorator()) return call.loadDecorated(invoker, valueType(method, targetClass));
     }
     return new SpringsCall(method).execute(invoker, target, method, arguments);
   }
@@ -265,12 +265,12 @@ final class LoadingCacheInterceptor extends CacheInterceptor {
       return getCaches().size() == 1 && clientBehind(getCaches().iterator().next()) != null;
     }
 
-    Object loadDecorated(CacheOperationInvoker invoker) {
+    Object loadDecorated(CacheOperationInvoker invoker, ResolvableType type) {
       if (!isConditionPassing(null)) return bypass(invoker, Uncached.DECLINED);
       Object key = key();
       if (isTaken(key)) return bypass(invoker, Uncached.OTHER_TEMPLATE);
       Cache cache = getCaches().iterator().next(), pinned = pinned(cache, null);
-      Object value = wrapping(() -> new DecoratedCall(cache, key, this::canPutToCache, arguments)
+      Object value = wrapping(() -> new DecoratedCall(cache, key, this::canPutToCache, arguments, type)
           .get(() -> doGet(cache, key), () -> ObjectUtils.unwrapOptional(proceed(invoker)), loaded -> doPut(pinned, key, loaded)));
       return asDeclared(value);
     }

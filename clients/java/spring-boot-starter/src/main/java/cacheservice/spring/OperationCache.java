@@ -112,8 +112,8 @@ final class OperationCache implements Cache {
     Reads all = allReads();
     Reservation own = take(spelled);
     Uncached obstacle = obstacle(key, spelled, own, all);
-    if (!isCacheable) cache.replace(spelled, value, cache.loadedOptions, obstacle == null ? own : Reservation.LOST, transaction, all);
-    else if (obstacle == null) cache.fill(spelled, value, own, transaction, all);
+    if (!isCacheable) cache.replace(spelled, value, cache.loadedOptions(type), obstacle == null ? own : Reservation.LOST, transaction, all);
+    else if (obstacle == null) cache.fill(spelled, value, type, own, transaction, all);
     else cache.drop(cache.spellForReport(scope, key), value, own, obstacle);
   }
 

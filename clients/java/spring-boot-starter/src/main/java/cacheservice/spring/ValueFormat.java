@@ -12,7 +12,7 @@ import org.springframework.core.ResolvableType;
 import org.springframework.util.ClassUtils;
 
 /** Turns values into entries with a {@link ValueGraph}, and back. Whatever would not come back as it was is an exception. */
-final class ValueFormat {
+final class ValueFormat implements EntryFormat {
   /** Tells our entries from those of other writers, and from another version of this format. */
   private static final int MAGIC = 0xCA5E0002;
   /** That of the entries that need {@link ValueGraph#describesCollections}. All versions of the starter share the others. */
@@ -36,7 +36,8 @@ final class ValueFormat {
   }
 
   /** An entry of another type than the expected one is undecodable, as after a method's return type has changed. */
-  ValueCodec<Object> codec(ResolvableType expected) {
+  @Override
+  public ValueCodec<Object> codec(ResolvableType expected) {
     return new Codec(this, expected);
   }
 
@@ -58,8 +59,8 @@ final class ValueFormat {
     }
   }
 
-  /** Marks the entries of putIfAbsent with a byte after the value, which readers ignore. */
-  ValueCodec<Object> codecOfAdded() {
+  @Override
+  public ValueCodec<Object> codecOfAdded(Object unused) {
     ValueCodec<Object> plain = codec(ResolvableType.NONE);
     return ValueCodec.of(
         value -> {

@@ -6,6 +6,7 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.awaitility.Awaitility.await;
 
 import cacheservice.CacheClient;
+import cacheservice.CacheServiceException.DeadlineExceeded;
 import cacheservice.CacheServiceException.PermissionDenied;
 import cacheservice.KeyTemplate;
 import cacheservice.ValueCodec;
@@ -25,6 +26,9 @@ import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.autoconfigure.ImportAutoConfiguration;
 import org.springframework.boot.autoconfigure.ssl.SslAutoConfiguration;
 import org.springframework.boot.cache.autoconfigure.CacheAutoConfiguration;
+import org.springframework.boot.health.actuate.endpoint.StatusAggregator;
+import org.springframework.boot.health.contributor.HealthIndicator;
+import org.springframework.boot.health.contributor.Status;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
@@ -62,7 +66,7 @@ class AutoConfigurationTest {
 
   @Test
   void wrongPropertiesFailTheStart() {
-    for (String property : new String[] {"caches.a.time-to-live=-1s", "token=secret", "ssl.bundle=missing"}) {
+    for (String property : new String[] {"caches.a.time-to-live=-1s", "lease=10ms", "caches.a.max-wait=0", "format=xml", "token=secret", "ssl.bundle=missing"}) {
       unreachable.withPropertyValues("cacheservice." + property).run(context -> assertThat(context).hasFailed());
     }
   }
@@ -107,7 +111,7 @@ class AutoConfigurationTest {
     String classPath =
         Stream.of(System.getProperty("java.class.path").split(File.pathSeparator))
             .filter(jar -> !Path.of(jar).getFileName().toString()
-                .matches(".*(hibernate|persistence|react|micrometer-core|context-propagation|jdbc|r2dbc|spring-orm|data-|web|servlet|tomcat).*"))
+                .matches(".*(hibernate|persistence|react|micrometer-core|context-propagation|jdbc|r2dbc|spring-orm|data-|web|servlet|tomcat|jackson|opentelemetry|health).*"))
             .collect(Collectors.joining(File.pathSeparator));
     var process =
         new ProcessBuilder("java", "-XX:TieredStopAtLevel=1", "-cp", classPath, Minimal.class.getName(),
@@ -133,6 +137,30 @@ class AutoConfigurationTest {
         cache.evict(1);
         assertThat(context.getBean(CacheClient.class).removals().pending()).isBetween(40_000, 50_000);
       }).join();
+    });
+  }
+
+  @Test
+  void anOutageIsReportedButLeavesTheApplicationInService() {
+    bare.withPropertyValues("cacheservice.addresses=" + Node.SHARED.address, "cacheservice.timeout=30s").run(context ->
+        assertThat(context.getBean(HealthIndicator.class).health().getStatus()).isEqualTo(Status.UP));
+    unreachable.run(context -> {
+      Status status = context.getBean(HealthIndicator.class).health(true).getStatus();
+      assertThat(status.getCode()).isEqualTo("DEGRADED");
+      assertThat(StatusAggregator.getDefault().getAggregateStatus(status, Status.UP)).isEqualTo(Status.UP);
+    });
+    unreachable.withPropertyValues("management.health.cacheservice.enabled=false").run(context ->
+        assertThat(context).doesNotHaveBean(HealthIndicator.class));
+  }
+
+  @Test
+  void theWaitAndTheLeaseAreProperties() {
+    String[] properties = {"cacheservice.timeout=30s", "cacheservice.caches.impatient.max-wait=50ms", "cacheservice.caches.overdue.lease=100ms"};
+    bare.withPropertyValues(properties).withPropertyValues("cacheservice.addresses=" + Node.SHARED.address).run(context -> {
+      Cache impatient = context.getBean(CacheManager.class).getCache("impatient"), overdue = context.getBean(CacheManager.class).getCache("overdue");
+      assertThatThrownBy(() -> impatient.get(1, () -> CompletableFuture.supplyAsync(() -> impatient.get(1, () -> "second")).join()))
+          .hasRootCauseInstanceOf(DeadlineExceeded.class);
+      assertThat(overdue.get(1, () -> CompletableFuture.supplyAsync(() -> overdue.get(1, () -> "second")).join())).isEqualTo("second");
     });
   }
 

@@ -251,7 +251,10 @@ class TenantsBeanTest {
   @Test
   void aFunctionCannotFollowSoNothingIsStoredThatWasLoadedWithoutIt() {
     for (var call : inOtherThreads(withFunction)) {
-      assertThat(call.get().exceptionally(Throwable::getMessage).join()).containsAnyOf("lacks its caller's tenant", "of null");
+      String result = call.get().exceptionally(Throwable::getMessage).join();
+      // If the cache responds before the call has returned, the method runs in its caller's thread after all.
+      if (result.equals("of acme")) as("acme", callable(() -> shop.evict(id)));
+      else assertThat(result).containsAnyOf("lacks its caller's tenant", "of null");
       assertThat(stored()).isEqualTo("- -");
     }
   }
