@@ -6,7 +6,6 @@ import type { Service } from "./cluster.js";
 import { FailedPreconditionError, UnavailableError, type CacheError } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
-import { ClusterServiceClient, type DescribeResponse } from "./generated/cacheservice/v1/cluster.js";
 import { isInLoader, Loads, uncached, type Loader } from "./loads.js";
 import { Claim, type Lock } from "./lock.js";
 import type { NearCacheStats } from "./near-cache/metrics.js";
@@ -28,7 +27,7 @@ import type {
 import { OVERDUE_MS } from "./origin.js";
 import { patternWarning } from "./patterns.js";
 import { Router, type RouterSettings } from "./router.js";
-import { callerKey, namesOf, requireFilters, TenantNames, throwawayKey, type Names, type Pattern } from "./tenants.js";
+import { callerKey, namesOf, TenantNames, throwawayKey, type Names, type Pattern } from "./tenants.js";
 import { traced } from "./tracing.js";
 import { securityOf } from "./tls.js";
 import { UNCACHED, UncachedReason } from "./uncached.js";
@@ -445,16 +444,9 @@ export class Cache<T = unknown> {
     return result[kind]!;
   }
 
-  async #invalidatePattern({ prefix, filter }: Pattern, options: InvalidateOptions, scope: Scope): Promise<number> {
+  #invalidatePattern({ prefix, filter }: Pattern, options: InvalidateOptions, scope: Scope): Promise<number> {
     const { router } = this.core;
     const request = { prefix: prefix + filter, overSeconds: check.overSeconds(options.overMs) };
-    if (filter) {
-      router.onWrite?.(prefix, Effect.Invalidation); // Also if no node responds.
-      const described = await router.unary<DescribeResponse>(prefix, Effect.None, scope, (stub, ...rest) =>
-        router.cluster.stub(ClusterServiceClient, stub).describe({}, ...rest),
-      );
-      requireFilters(described.topology);
-    }
     return this.#invalidate(prefix, request, scope, (stub, ...rest) =>
       router.cluster.stub(pb.CacheServiceClient, stub).invalidatePrefix(request, ...rest),
     );
@@ -570,7 +562,7 @@ function settingsOf(targets: string | readonly string[], options: ClientOptions)
     meterProvider,
     onError(error) {
       const warn = (failure: unknown) => process.emitWarning(`onError has failed: ${failure}`, "CacheServiceWarning");
-      new Promise((resolve) => resolve(onError(error))).catch(warn);
+      Promise.try(onError, error).catch(warn);
     },
   };
 }

@@ -154,10 +154,10 @@ export class Cluster {
     if (now < this.#refreshedAt + (isCurrent ? longest : MIN_REFRESH_MS)) return;
     this.#refreshedAt = now;
     const options = { deadline: Date.now() + this.settings.timeoutMs };
-    let onEnd: (() => void) | undefined;
-    this.#described ??= new Promise((resolve) => (onEnd = resolve));
+    const { promise, resolve } = Promise.withResolvers<void>();
+    this.#described ??= promise;
     this.stub(ClusterServiceClient, connection.stub).describe({}, new grpc.Metadata(), options, (_, response) => {
-      onEnd?.();
+      resolve();
       if (response?.topology && this.#trusts(connection, response.topology)) this.#offer(response.topology);
     });
   }

@@ -2,8 +2,6 @@
 
 /** A double holds every integer with fewer digits. */
 const LONG_NUMBER = /\d{16}/;
-/** The escapes, quotes and numbers of JSON, whether inside a string or not. */
-const TOKENS = /\\.|"|-?\d[\d.eE+-]*/g;
 
 /** Throws a TypeError unless `parse` would return an equal value. One with `toJSON` counts as what that returns. */
 export function stringify(value: unknown): string {
@@ -12,16 +10,12 @@ export function stringify(value: unknown): string {
 
 /** Throws a TypeError for an integer that a number cannot hold, such as another language's 64-bit id. */
 export function parse(text: string): unknown {
-  const value: unknown = JSON.parse(text);
-  if (!LONG_NUMBER.test(text)) return value;
-  let isInString = false;
-  for (const [token] of text.matchAll(TOKENS)) {
-    if (token === '"') isInString = !isInString;
-    else if (!isInString && /^-?\d{16,}$/.test(token) && String(Number(token)) !== token) {
-      throw new TypeError("it has an integer beyond 2^53, which JavaScript would round: write it as a string");
-    }
-  }
-  return value;
+  return LONG_NUMBER.test(text) ? JSON.parse(text, refuseRounding) : JSON.parse(text);
+}
+
+function refuseRounding(_: string, value: unknown, { source = "" }: { source?: string } = {}): unknown {
+  if (typeof value !== "number" || !/^-?\d{16,}$/.test(source) || String(value) === source) return value;
+  throw new TypeError("it has an integer beyond 2^53, which JavaScript would round: write it as a string");
 }
 
 function refuseChanges(this: unknown, name: string, value: unknown): unknown {

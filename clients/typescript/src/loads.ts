@@ -155,8 +155,12 @@ class Flight {
   callers = 0;
   /** Without a lease it stores nothing, so this aborts when the last of them has gone. */
   readonly unwanted?: AbortController;
-  end!: (outcome: { shared?: Loaded; error?: string; kind?: pb.ErrorKind; isAbandoned?: boolean }) => void;
-  readonly ended = new Promise<Parameters<Flight["end"]>[0]>((resolve) => (this.end = resolve));
+  readonly ended = Promise.withResolvers<{
+    shared?: Loaded;
+    error?: string;
+    kind?: pb.ErrorKind;
+    isAbandoned?: boolean;
+  }>();
 
   constructor(readonly hasLease: boolean) {
     if (!hasLease) this.unwanted = new AbortController();
@@ -315,7 +319,7 @@ export class Loads {
     if (flight?.hasLease) {
       // All who wait for it ask the node at the same moments, and so share that read.
       const untilPollMs = MAX_POLL_MS - ((performance.now() - flight.began) % MAX_POLL_MS);
-      const shared = (await waitFor(job, flight.ended, untilPollMs))?.shared;
+      const shared = (await waitFor(job, flight.ended.promise, untilPollMs))?.shared;
       const asOf = job.inLoader ? flight.began : (shared?.storedAt ?? flight.began);
       if (shared && job.began < asOf) return { found: true, data: shared.data };
     }
@@ -408,7 +412,9 @@ export class Loads {
       }
       job.queued = undefined; // It waits for its own key's load.
       if (waitLeft(job) <= 0) return this.#stopWaiting(job);
-      const outcome = await asWait(waitFor(job, flight.ended, isOverdue ? MAX_POLL_MS : flight.overdueAt - now));
+      const outcome = await asWait(
+        waitFor(job, flight.ended.promise, isOverdue ? MAX_POLL_MS : flight.overdueAt - now),
+      );
       if (!outcome || outcome.isAbandoned) continue;
       if (outcome.kind === pb.ErrorKind.ANSWER) break; // Each caller gets its own.
       const { shared, error } = outcome;
@@ -491,8 +497,9 @@ export class Loads {
     this.#running.add(load);
     if (lease) this.#keepRenewing(job, lease, load);
     load.then(
-      (loaded) => flight?.end(loaded.unencodable ? {} : { shared: loaded }),
-      (error) => flight?.end({ error: describe(error), kind: job.failure?.kind, isAbandoned: this.#isAbandoned(job) }),
+      (loaded) => flight?.ended.resolve(loaded.unencodable ? {} : { shared: loaded }),
+      (error) =>
+        flight?.ended.resolve({ error: describe(error), kind: job.failure?.kind, isAbandoned: this.#isAbandoned(job) }),
     );
     return load;
   }

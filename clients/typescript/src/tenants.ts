@@ -2,8 +2,6 @@
 
 import { createHash, randomUUID } from "node:crypto";
 import * as check from "./checks.js";
-import { FailedPreconditionError } from "./errors.js";
-import { MemberState, type Topology } from "./generated/cacheservice/v1/cluster.js";
 import { FIELDS, type Tenant, type TenantOptions } from "./options.js";
 
 const MARK = "@t=";
@@ -11,8 +9,6 @@ const MAX_TENANT_BYTES = 128;
 /** What stays of a tag that is too long with its mark. */
 const TAG_START_BYTES = 59;
 const BEFORE_FILTER = "\u{10ff00}\0";
-/** Older nodes take a filter for a part of the prefix. */
-const FILTER_PROTOCOL = 16;
 
 /** Checks the names in one call, and returns them as they are stored. Without tenants, they stay as they are. */
 export class Names {
@@ -179,17 +175,4 @@ export function callerKey(stored: string): string {
  */
 export function throwawayKey(key: string, id: string = randomUUID()): string {
   return `${check.cut(key, check.MAX_KEY_BYTES - id.length - 1)}#${id}`;
-}
-
-/** Throws if a node would remove nothing for a pattern with a filter. */
-export function requireFilters(topology: Topology | undefined): void {
-  const old = topology?.members.filter(
-    ({ state, protocol }) =>
-      state !== MemberState.DEAD && state !== MemberState.LEFT && protocol > 0 && protocol < FILTER_PROTOCOL,
-  );
-  if (!old?.length) return;
-  throw new FailedPreconditionError(
-    `nothing was removed: the version of ${old.map((each) => each.nodeId).join(", ")} cannot find a tenant's keys. ` +
-      "Finish the upgrade of the nodes, or invalidate a prefix with a colon",
-  );
 }

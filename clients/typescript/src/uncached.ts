@@ -111,7 +111,7 @@ class Reports {
     if (!this.#isSending) void this.#sendAll();
   }
 
-  /** Ignores errors, such as that of a node which does not know reports. */
+  /** Ignores errors, since reports only feed statistics. */
   async #sendAll(): Promise<void> {
     this.#isSending = true;
     while (this.#waiting.size) {

@@ -1,21 +1,23 @@
 // Slow loaders and failing clients, for the tests of the layers above the client.
 
+import type Keyv from "keyv";
 import { vi } from "vitest";
 import type { Client } from "../src/index.js";
 
 /** A loader that returns when the test ends it. */
 export function held() {
-  let begin!: () => void;
-  let end!: (value: unknown) => void;
-  const [began, result] = [
-    new Promise<void>((resolve) => (begin = resolve)),
-    new Promise((resolve) => (end = resolve)),
-  ];
+  const [began, result] = [Promise.withResolvers<void>(), Promise.withResolvers<unknown>()];
   const load = vi.fn(() => {
-    begin();
-    return result;
+    began.resolve();
+    return result.promise;
   });
-  return { began, end, load };
+  return { began: began.promise, end: result.resolve, load };
+}
+
+/** Makes Keyv 6 hide its store's errors, as Keyv 5 does and as any listener does. */
+export function quiet(keyv: Keyv): Keyv {
+  keyv.on("error", () => {});
+  return keyv;
 }
 
 /** Makes the client refuse all calls while the work runs. */

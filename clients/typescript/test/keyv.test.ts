@@ -1,19 +1,21 @@
 import keyvTestSuite from "@keyv/test-suite";
-import Keyv, { type KeyvStoreAdapter } from "keyv";
+import Keyv from "keyv";
+import Keyv5 from "keyv5";
 import * as vitest from "vitest";
 import { afterAll, describe, expect, test } from "vitest";
 import { ClusterServiceClient } from "../src/generated/cacheservice/v1/cluster.js";
 import { Client, type CacheError } from "../src/index.js";
 import { KeyvStore } from "../src/keyv.js";
 import { TARGET, timeoutMs } from "./cluster.js";
-import { refusing } from "./faults.js";
+import { quiet, refusing } from "./faults.js";
 
 const client = new Client(TARGET, { timeoutMs });
-const store = (): KeyvStoreAdapter => new KeyvStore(client);
+const store = () => new KeyvStore(client);
 afterAll(() => client.close());
 
 // Some of its tests must read an entry within a second, which a loaded machine may miss. Its types are Vitest 4's.
-describe("Keyv's suite", { retry: 3 }, () => keyvTestSuite(vitest as never, Keyv, store));
+// It has no release for Keyv 6.
+describe("Keyv's suite", { retry: 3 }, () => keyvTestSuite(vitest as never, Keyv5 as never, store));
 
 test("clear spares a namespace with a longer name", async () => {
   const [short, long] = ["a", "a:b"].map((namespace) => new Keyv({ store: store(), namespace }));
@@ -23,7 +25,7 @@ test("clear spares a namespace with a longer name", async () => {
 });
 
 test("any string is a key, and clear removes it", async () => {
-  const keyv = new Keyv({ store: store(), namespace: "long", useKeyPrefix: false });
+  const keyv = new Keyv({ store: store(), namespace: "long" });
   const keys = ["a".repeat(2000), `${"a".repeat(2000)}b`, "\ud800", "\ud801", "#"];
   await Promise.all(keys.map((key, index) => keyv.set(key, index)));
   expect(await keyv.getMany(keys)).toEqual([0, 1, 2, 3, 4]);
@@ -46,7 +48,7 @@ function failing(namespace: string, target = TARGET) {
   const own = new Client(target, { timeoutMs, onError });
   vitest.onTestFinished(() => own.close().then(() => void (process.exitCode = 0)));
   const outage = (work: () => Promise<unknown>) => refusing(own, work);
-  const [keyv, other] = [new KeyvStore(own), store()].map((store) => new Keyv({ store, namespace }));
+  const [keyv, other] = [new KeyvStore(own), store()].map((store) => quiet(new Keyv({ store, namespace })));
   return { keyv, other, outage, errors, reasons, own };
 }
 
@@ -120,7 +122,7 @@ test("failed sets leave room for deletions, and disconnect rejects only for thos
     await Promise.all(Array.from({ length: 2300 }, (_, n) => keyv.set(key(n), "lost")));
     await keyv.disconnect();
     await keyv.delete(key("old"));
-    await expect(keyv.disconnect()).rejects.toThrow("deletions under");
+    await expect(keyv.store.disconnect!()).rejects.toThrow("deletions under");
   });
   await keyv.disconnect();
   expect(await other.get(key("old"))).toBeUndefined();

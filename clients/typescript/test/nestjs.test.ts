@@ -16,7 +16,7 @@ function instance(namespace: string, defaults: CacheDefaults = {}, options: Clie
   const client = new Client(target, { timeoutMs, ...options });
   onTestFinished(() => client.close());
   const stores = [new Keyv({ store: new KeyvStore(client), namespace })];
-  const stored = (key: string) => `keyv:${namespace}:${namespace}:${key}`;
+  const stored = (key: string) => `keyv:${namespace}:${key}`;
   return { cache: protectWrap(createCache({ ...defaults, stores }), defaults), client, stored };
 }
 
@@ -55,9 +55,9 @@ test.each([[{ data: Buffer.from("é"), list: [":x"] }], [null], [0], [""], [fals
 );
 
 test("the time to live is the call's, or else the cache's, or else Keyv's", async () => {
-  const hours = async ({ cache, client, stored }: ReturnType<typeof instance>, ttl?: any) => {
+  const hours = async ({ cache, client, stored }: ReturnType<typeof instance>, ...ttl: [any?]) => {
     const key = randomUUID();
-    await cache.wrap(key, () => 4, ttl);
+    await cache.wrap(key, () => 4, ...ttl);
     const [entry, expires] = [await client.getEntry(stored(key)), await cache.ttl(key)];
     const raw = entry && (await cache.wrap(key, unused, { raw: true } as never));
     expect(raw).toEqual(entry && { value: 4, expires });
@@ -69,8 +69,8 @@ test("the time to live is the call's, or else the cache's, or else Keyv's", asyn
   expect(await hours(withDefault)).toEqual([2, 2]);
   expect(await hours(withDefault, 3 * HOUR_MS)).toEqual([3, 3]);
   expect(await hours(withDefault, { ttl: (value: number) => value * HOUR_MS })).toEqual([4, 4]);
-  expect(await hours(withDefault, 0)).toEqual([10 * 365 * 24, undefined]);
-  expect(await hours(withDefault, -1)).toEqual([undefined, undefined]);
+  expect(await hours(withDefault, Infinity)).toEqual([10 * 365 * 24, undefined]);
+  expect(await hours(withDefault, 0)).toEqual([undefined, undefined]);
 });
 
 test("errors and undefined are not cached, and unusable entries are replaced", async () => {

@@ -1,16 +1,16 @@
-// What the scenarios in clients/conformance/test_tenants.py do not reach: the option, stubs, old nodes and Keyv.
+// What the scenarios in clients/conformance/test_tenants.py do not reach: the option, stubs and Keyv.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
 import { createCache } from "cache-manager";
 import Keyv from "keyv";
+import Keyv5 from "keyv5";
 import { expect, onTestFinished, test } from "vitest";
-import { ClusterServiceClient, MemberState, Topology } from "../src/generated/cacheservice/v1/cluster.js";
+import { ClusterServiceClient } from "../src/generated/cacheservice/v1/cluster.js";
 import { Client, InvalidArgumentError, type ClientOptions, type Tenant } from "../src/index.js";
 import { KeyvStore, type KeyvStoreOptions } from "../src/keyv.js";
-import { requireFilters } from "../src/tenants.js";
 import { TARGET, timeoutMs } from "./cluster.js";
-import { refusing } from "./faults.js";
+import { quiet, refusing } from "./faults.js";
 
 const current = new AsyncLocalStorage<Tenant>();
 const tenants = { current, shared: ["plan:"] };
@@ -21,9 +21,10 @@ function connect(options: ClientOptions = {}): Client {
   return client;
 }
 
-function keyvOf(client: Client, options: KeyvStoreOptions = {}, useKeyPrefix = true) {
+function keyvOf(client: Client, options: KeyvStoreOptions = {}, useKeyPrefix?: boolean) {
   const store = new KeyvStore(client, { allowTenants: true, ...options });
-  const keyv = new Keyv({ store, namespace: randomUUID(), useKeyPrefix });
+  const given = { store, namespace: randomUUID() };
+  const keyv = quiet(useKeyPrefix === undefined ? new Keyv(given) : (new Keyv5({ ...given, useKeyPrefix }) as never));
   const read = (key: string) => Promise.all(["a", "b", ""].map((tenant) => current.run(tenant, () => keyv.get(key))));
   const fill = (key: string) =>
     Promise.all(["a", "b"].map((tenant) => current.run(tenant, () => keyv.set(key, tenant))));
@@ -62,16 +63,6 @@ test("a stub takes only stored keys", async () => {
   });
 });
 
-test("only a running node that is known to be old keeps a tenant from being removed", () => {
-  const members = [
-    { nodeId: "old", protocol: 15, state: MemberState.SUSPECT },
-    { nodeId: "dead", protocol: 15, state: MemberState.DEAD },
-    { nodeId: "unknown", protocol: 0, state: MemberState.ALIVE },
-    { nodeId: "new", protocol: 16, state: MemberState.ALIVE },
-  ];
-  expect(() => requireFilters(Topology.create({ members }))).toThrow("version of old cannot");
-});
-
 test("a prefix that looks like a pattern is questioned", () => {
   const warnings: string[] = [];
   const onError = ({ message }: Error) => void warnings.push(message);
@@ -82,7 +73,8 @@ test("a prefix that looks like a pattern is questioned", () => {
 
 test("a store without protection refuses tenants, and lets no wrap share a load or keep a copy", async () => {
   const errors: string[] = [];
-  const keyv = new Keyv({ store: new KeyvStore(connect({ onError: ({ message }) => void errors.push(message) })) });
+  const client = connect({ onError: ({ message }) => void errors.push(message) });
+  const keyv = quiet(new Keyv({ store: new KeyvStore(client) }));
   await current.run("a", async () => {
     await expect(keyv.get("key")).rejects.toThrow("protect");
     expect([await keyv.set("key", 1), errors]).toEqual([false, Array(2).fill(expect.stringContaining("protect"))]);
@@ -92,7 +84,7 @@ test("a store without protection refuses tenants, and lets no wrap share a load 
   });
 });
 
-test.each([true, false])("Keyv keeps tenants apart, with useKeyPrefix %s", async (useKeyPrefix) => {
+test.each([undefined, true, false])("Keyv keeps tenants apart, with Keyv 5's useKeyPrefix %s", async (useKeyPrefix) => {
   const errors: string[] = [];
   const client = connect({ onError: ({ message }) => void errors.push(message) });
   const { keyv, read, fill } = keyvOf(client, {}, useKeyPrefix);

@@ -5,6 +5,7 @@ import { randomUUID } from "node:crypto";
 import { MeterProvider, MetricReader } from "@opentelemetry/sdk-metrics";
 import { createCache } from "cache-manager";
 import Keyv from "keyv";
+import Keyv5 from "keyv5";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { UncachedReason, type ReleaseLeaseRequest } from "../src/generated/cacheservice/driver/v1/driver.js";
 import { Client, type CacheError, type ClientOptions } from "../src/index.js";
@@ -35,13 +36,14 @@ function connect(options: ClientOptions = {}) {
   });
   onTestFinished(() => client.close());
   const keyv = new Keyv({ store: new KeyvStore(client, { prefix: "own:" }) });
+  const keyv5 = new Keyv5({ store: new KeyvStore(client, { prefix: "own:", allowTenants: true }) });
   async function counts(): Promise<Record<string, unknown>> {
     const all = (await reader.collect()).resourceMetrics.scopeMetrics.flatMap(({ metrics }) => metrics);
     const points = all.find(({ descriptor }) => descriptor.name === "cacheservice.client.uncached")?.dataPoints ?? [];
     return Object.fromEntries(points.map(({ attributes, value }) => [Object.values(attributes).join(" "), value]));
   }
   const manager = protectWrap(createCache({ stores: [keyv] }), {});
-  return { client, keyv, manager, warnings, counts, key: `own:${randomUUID()}` };
+  return { client, keyv, keyv5, manager, warnings, counts, key: `own:${randomUUID()}` };
 }
 
 type Way = [name: string, reason: string, call: (parts: ReturnType<typeof connect>) => Promise<unknown>];
@@ -59,7 +61,7 @@ test.each<Way>([
   ["a large set", "set_became_deletion", ({ client, key }) => client.set(key, LARGE).catch(() => {})],
   ["Keyv's large set", "set_became_deletion", ({ keyv, key }) => keyv.set(key, LARGE)],
   ["Keyv's refused set", "set_became_deletion", ({ client, keyv, key }) => refusing(client, () => keyv.set(key, 1))],
-  ["Keyv's expired set", "set_became_deletion", ({ keyv, key }) => keyv.set(key, "1", -1)],
+  ["Keyv 5's expired set", "set_became_deletion", ({ keyv5, key }) => keyv5.set(key, "1", -1)],
   ["wrap's negative ttl", "declined", ({ manager, key }) => manager.wrap(key, () => 1, -1)],
 ])("%s counts as %s", async (_, reason, call) => {
   const parts = connect();

@@ -33,8 +33,8 @@ def build(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
             *(f"--ts_proto_opt={options}", "cacheservice/v1/cache.proto"),
             folder=folder,
         )
-        compiler = ("node_modules/.bin/tsc", "--esModuleInterop", "--strict", "--skipLibCheck")
-        run(*compiler, "--target", "es2022", "--module", "commonjs", "client.ts", folder=folder)
+        compiler = ("node_modules/.bin/tsc", "--strict", "--skipLibCheck", "--types", "node")
+        run(*compiler, "--target", "es2025", "--module", "nodenext", "client.ts", folder=folder)
         return folder
 
     return built

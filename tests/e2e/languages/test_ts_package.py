@@ -15,7 +15,7 @@ from tests.documents import ROOT, blocks_of
 from tests.e2e.ts_package import PACKAGE, build, run
 
 TOOLS = PACKAGE / "node_modules/.bin"
-TSC_OPTIONS = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022", "--types", "node")
+TSC_OPTIONS = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2025", "--types", "node")
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -79,27 +79,13 @@ exports.roundTrip = async () => {
 """
 
 
-def test_the_package_runs_on_the_lowest_versions_that_it_declares(
-    shared_cluster: ProcessCluster, tmp_path: Path
-) -> None:
-    declared = json.loads((PACKAGE / "package.json").read_text())
-    peers = declared["peerDependencies"].items()
-    required = {name: low for name, low in peers if name not in declared["peerDependenciesMeta"]}
-    ranges = declared["dependencies"] | required
-    install(tmp_path, "commonjs", "keyv@5", *(f"{name}@{low.lstrip('^')}" for name, low in ranges.items()))
-    (tmp_path / "main.js").write_text(f"{SERVICE}exports.roundTrip().then(console.log);")
-    assert (
-        run("node", "main.js", folder=tmp_path, CACHE=shared_cluster.addresses[0]) == "{ works: [ true ] }\n"
-    )
-
-
 @pytest.mark.soak
 def test_the_package_can_be_required_bundled_and_tested_with_jest(
     shared_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     project, bundle, cache = tmp_path / "project", tmp_path / "bundle.js", shared_cluster.addresses[0]
     project.mkdir()
-    install(project, "commonjs", "esbuild@0", "jest@29", "keyv@6")
+    install(project, "commonjs", "esbuild@0", "jest", "keyv@6")
     (project / "service.js").write_text(SERVICE)
     (project / "main.js").write_text('require("./service").roundTrip().then(console.log);')
     (project / "service.test.js").write_text(
@@ -154,7 +140,7 @@ def test_nestjs_shares_a_query_within_a_tenant_and_stores_no_old_row(
     shared_cluster: ProcessCluster, tmp_path: Path, nest: str, module: str, manager: str, keyv: str
 ) -> None:
     framework = f"@nestjs/common@{nest}", f"@nestjs/core@{nest}", f"@nestjs/cache-manager@{module}"
-    install(tmp_path, "module", *framework, f"cache-manager@{manager}", f"keyv@{keyv}", "@types/node@20")
+    install(tmp_path, "module", *framework, f"cache-manager@{manager}", f"keyv@{keyv}", "@types/node@26")
     (tmp_path / "main.ts").write_text(NEST)
     run(TOOLS / "tsc", *TSC_OPTIONS, "--experimentalDecorators", "main.ts", folder=tmp_path)
     printed = run("node", "main.js", folder=tmp_path, CACHE=shared_cluster.addresses[0])
@@ -185,7 +171,7 @@ def test_the_libraries_keep_tenants_apart_and_their_meaning_of_a_time_to_live(
 
 
 def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp_path: Path) -> None:
-    install(tmp_path, "module", "keyv@5", "@types/node@20", "--legacy-peer-deps")  # As Yarn, without peers.
+    install(tmp_path, "module", "keyv@6", "@types/node@26", "--legacy-peer-deps")  # As Yarn, without peers.
     service = _samples(PACKAGE / "README.md")
     guides = {name: _samples(ROOT / f"docs/guides/{name}.md") for name in ("typescript", "tenants")}
     assert len(service.splitlines()) <= 20

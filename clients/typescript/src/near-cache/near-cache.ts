@@ -1,6 +1,5 @@
 // Copies of entries in the client's own process, as clients/conformance/PROTOCOL.md#near-caches describes.
 
-import { status, type ServiceError } from "@grpc/grpc-js";
 import { metrics, type MeterProvider } from "@opentelemetry/api";
 import { abortable } from "../abort.js";
 import type { Cluster } from "../cluster.js";
@@ -16,9 +15,8 @@ import { clearTimeout, setTimeout } from "../timers.js";
 import { REAL_CLOCKS, TimeSlice } from "./time.js";
 
 const MAX_WAIT_MS = 50;
-/** The time for which a node is not asked after its stream has failed, and if it is too old to have any. */
+/** The time for which a node is not asked after its stream has failed. */
 const RETRY_MS = 1000;
-const UNIMPLEMENTED_MS = 60_000;
 /** The time that a node has to take a release. Without one, writes wait until the lease has ended. */
 const RELEASE_MS = 150;
 
@@ -156,16 +154,15 @@ export class NearCache implements Holder {
   #open(connection: Connection): Opened {
     const call = connection.stub.hold();
     const stream = new HoldStream(this, (message) => call.write(message));
-    const ended = new Promise<void>((resolve) => {
-      const end = (error?: ServiceError) => {
-        if (opened.retryAt < Infinity) return;
-        opened.retryAt = this.clocks.now() + (error?.code === status.UNIMPLEMENTED ? UNIMPLEMENTED_MS : RETRY_MS);
-        stream.end();
-        resolve();
-      };
-      call.on("data", (response: HoldResponse) => stream.receive(response));
-      call.on("error", end).on("end", end);
-    });
+    const { promise: ended, resolve } = Promise.withResolvers<void>();
+    const end = () => {
+      if (opened.retryAt < Infinity) return;
+      opened.retryAt = this.clocks.now() + RETRY_MS;
+      stream.end();
+      resolve();
+    };
+    call.on("data", (response: HoldResponse) => stream.receive(response));
+    call.on("error", end).on("end", end);
     const release = async () => {
       stream.release();
       call.end();

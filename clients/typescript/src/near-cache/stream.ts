@@ -57,9 +57,8 @@ class Request {
   askedAt = Infinity;
   wallAskedAt = Infinity;
   timer?: NodeJS.Timeout;
-  end!: () => void;
   /** Resolves when the response is applied, or is not worth waiting for any longer. */
-  readonly ended = new Promise<void>((resolve) => (this.end = resolve));
+  readonly ended = Promise.withResolvers<void>();
 }
 
 /** A near cache's stream to one node, without its I/O: it asks for leases and copies, and applies the responses. */
@@ -88,18 +87,18 @@ export class HoldStream {
   renew(now: number): Promise<void> | undefined {
     if (!this.#isReady(now)) return undefined;
     const last = this.#requests.at(-1);
-    return (last?.bringsLeases ? last : this.#nextRequest()).ended;
+    return (last?.bringsLeases ? last : this.#nextRequest()).ended.promise;
   }
 
   /** Like `renew`, and asks for a copy too. */
   fetch(key: string, mayLoad: boolean, now: number): Promise<void> | undefined {
     if (!this.#isReady(now)) return undefined;
     const joined = this.#requests.find(({ reads }) => reads.has(key));
-    if (joined) return joined.ended;
+    if (joined) return joined.ended.promise;
     const { reads, ended } = this.#nextRequest();
     if (reads.size === MAX_ROWS) return undefined;
     reads.set(key, mayLoad);
-    return ended;
+    return ended.promise;
   }
 
   /** Keeps the requests in flight from bringing a copy of the key. */
@@ -135,7 +134,7 @@ export class HoldStream {
     }
     this.#pausedUntil = leaseMs && exactLeaseMs ? -Infinity : this.holder.clocks.now() + PAUSE_MS;
     clearTimeout(request.timer);
-    request.end();
+    request.ended.resolve();
   }
 
   /** Drops all copies, and then tells the node so. */
@@ -152,7 +151,7 @@ export class HoldStream {
     this.#pausedUntil = Infinity;
     this.#dropCopies();
     clearTimeout(this.#reporter);
-    for (const request of this.#requests.splice(0)) request.end();
+    for (const request of this.#requests.splice(0)) request.ended.resolve();
   }
 
   #isReady(now: number): boolean {
@@ -171,7 +170,7 @@ export class HoldStream {
     if (!request) return;
     this.#next = undefined;
     const reads = Array.from(request.reads, ([key, mayLoad]) => ({ get: { key, lease: mayLoad ? {} : undefined } }));
-    request.timer = setTimeout(request.end, patienceMs).unref();
+    request.timer = setTimeout(request.ended.resolve, patienceMs).unref();
     request.askedAt = clocks.now();
     request.wallAskedAt = clocks.wall();
     this.#write({ requestId: ++this.#lastId, reads });
