@@ -86,6 +86,11 @@ export function within<T>(promise: Promise<T>, ms: number): Promise<T | undefine
   });
 }
 
+/** Like Promise.all, but rejects only when all calls have ended, so that none overtakes the caller's next one. */
+export function allEnded<T>(calls: Promise<T>[]): Promise<T[]> {
+  return Promise.all(calls).catch(() => Promise.allSettled(calls).then(() => Promise.all(calls)));
+}
+
 export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   return abortable(delay(ms), signal);
 }

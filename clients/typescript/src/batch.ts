@@ -11,6 +11,13 @@ const MAX_TRACES = 16;
 /** Request ids count up from a random start, so that processes do not collide. */
 let nextRequestId = (randomBytes(8).readBigUInt64BE() >> 3n) + 1n;
 
+/** Returns the first of so many unused ids. */
+export function newRequestIds(count: number): bigint {
+  const first = nextRequestId;
+  nextRequestId += BigInt(count);
+  return first;
+}
+
 /** Calls of one kind that travel together: either all first attempts, or all retries. */
 export class Batch {
   readonly expiresAt: number = Infinity;
@@ -29,6 +36,7 @@ export class Batch {
     for (const call of calls) {
       this.expiresAt = Math.min(this.expiresAt, call.attemptExpiry(sentAt));
       this.bytes += call.bytes;
+      call.isAlone = calls.length === 1;
     }
     for (const call of calls) call.inFlightUntil = this.expiresAt;
   }
@@ -40,10 +48,11 @@ export class Batch {
    */
   static group(calls: Call[], now: number): Batch[] {
     const names = calls.map(
-      ({ request, inLoader, needsPermit, error, exactNamespace }) =>
+      ({ request, inLoader, needsPermit, queryId, error, exactNamespace }) =>
         request.kind +
         (inLoader ? " in a loader" : "") +
         (needsPermit ? " for a permit" : "") +
+        (queryId ? ` of query ${queryId}` : "") +
         (error ? " again" : "") +
         (exactNamespace === undefined ? "" : `:${exactNamespace}`),
     );
@@ -67,14 +76,16 @@ export class Batch {
   /** Like `request`, but flat. Returns undefined unless the batch is one first attempt that has a flat form. */
   flatRequest(batchId: bigint, deadlineMs: number): driver.FlatRequest | undefined {
     const [call] = this.calls;
-    if (this.calls.length > 1 || call.error || call.firstBatch || call.trace || call.inLoader) return undefined;
+    if (this.calls.length > 1 || call.error || call.firstBatch || call.trace || call.inLoader || call.queryId)
+      return undefined;
     const flat = flatten(call);
     if (!flat) return undefined;
     this.#flatKind = flat.kind;
     flat.batchId = batchId;
     flat.timeoutMs = this.#timeoutMs;
-    if (call.request.kind === "get" || call.request.kind === "lease") return flat;
-    flat.requestId = this.#identify();
+    if (call.request.kind === "get" || call.request.kind === "lease" || (call.part && !call.writesKey)) return flat;
+    this.#identify();
+    flat.requestId = call.firstBatch!.requestId;
     flat.deadlineMs = BigInt(deadlineMs);
     return flat;
   }
@@ -90,9 +101,11 @@ export class Batch {
     const request = driver.ExchangeRequest.create({ batchId, timeoutMs, traceparents: [...traces.keys()] });
     if ([...traces.values()].some(Boolean)) request.tracestates = [...traces.values()];
     if (kind === "get" || kind === "lease") {
-      const { inLoader, needsPermit } = calls[0];
+      const { inLoader, needsPermit, queryId } = calls[0];
       const lease =
-        kind === "lease" ? driver.LeaseOptions.create({ shortFirst: true, verifies: true, needsPermit }) : undefined;
+        kind === "lease"
+          ? driver.LeaseOptions.create({ shortFirst: true, verifies: true, needsPermit, queryId })
+          : undefined;
       if (kind === "get" && !inLoader) keys = this.#shareRows(keys);
       request.get = { keys, lease, inLoader, valuesOnly: true, readPreference: pb.ReadPreference.UNSPECIFIED };
       return request;
@@ -133,18 +146,21 @@ export class Batch {
   /** Gives new calls their request ids. Returns that of the first row. */
   #identify(): bigint {
     const { calls, sentAt } = this;
-    const first = { requestId: nextRequestId, sentAt };
-    nextRequestId += BigInt(calls.length);
+    const first = { requestId: newRequestIds(calls.length), sentAt };
     calls.forEach((call, row) => {
       if (call.firstBatch) return;
-      call.firstBatch = first;
-      call.firstRow = row;
+      const requestId = call.part?.requestId;
+      call.firstBatch = requestId ? { requestId, sentAt } : first;
+      call.firstRow = requestId ? 0 : row;
     });
     return first.requestId;
   }
 
   /** Returns the call as an operation. A retry carries its own attempt, which overrides the batch's. */
-  #operation({ key, request, firstBatch, firstRow, maybeExecuted }: Call, timeoutMs: number): driver.KeyOperation {
+  #operation(
+    { key, request, firstBatch, firstRow, maybeExecuted, part }: Call,
+    timeoutMs: number,
+  ): driver.KeyOperation {
     let operation: driver.KeyOperation = {};
     if (request.kind === "operation") operation = request.operation;
     else if (request.kind === "delete") operation.delete = driver.DeleteRequest.create({ key });
@@ -152,10 +168,11 @@ export class Batch {
       const { value, ttlMs, staleMs } = request;
       operation.set = driver.SetRequest.create({ key, value, ttlSeconds: ttlMs / 1000, staleSeconds: staleMs / 1000 });
     } else throw new RangeError(`a call of kind ${request.kind} is no operation`);
-    const write = operation.set ?? operation.delete ?? operation.touch ?? operation.increment ?? operation.rateLimit;
-    if (write && firstBatch) {
-      const retryWindowMs = maybeExecuted ? Math.ceil(this.expiresAt - firstBatch.sentAt) + 1 : 0;
-      const requestId = firstBatch.requestId + BigInt(firstRow);
+    const { set, delete: deletion, touch, increment, rateLimit } = operation;
+    const write = part?.options ?? set ?? deletion ?? touch ?? increment ?? rateLimit;
+    const requestId = firstBatch ? firstBatch.requestId + BigInt(firstRow) : part?.requestId;
+    if (write && requestId) {
+      const retryWindowMs = firstBatch && maybeExecuted ? Math.ceil(this.expiresAt - firstBatch.sentAt) + 1 : 0;
       write.attempt = { requestId, retryWindowSeconds: retryWindowMs / 1000, timeoutSeconds: timeoutMs / 1000 };
     }
     return operation;

@@ -1,7 +1,9 @@
 import type * as grpc from "@grpc/grpc-js";
+import type { CollectionPart } from "./collections/operations.js";
 import type { CacheError } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
+import { CollectionOutcome, type CollectionState } from "./generated/cacheservice/v1/collections.js";
 
 /** An estimate of the memory that a call takes beside its key and value. */
 const OVERHEAD_BYTES = 400;
@@ -16,7 +18,7 @@ export interface TraceContext {
 export interface Scope {
   signal?: AbortSignal;
   trace?: TraceContext;
-  /** The renewal of a lock continues an earlier call, so it waits for no abandoned write. */
+  /** The call continues an earlier one, as the renewal of a lock does, so nothing holds it back. */
   isRenewal?: boolean;
   /** Time that the call gets beyond the client's timeout. Only for reads. */
   extraMs?: number;
@@ -32,6 +34,8 @@ export interface LeasedRead {
   failure?: driver.LoadFailure;
   ticket?: bigint;
   awaited?: driver.AwaitedLoad;
+  /** The serialized operation that writes the awaited collection. */
+  collection?: Buffer;
 }
 
 /** The right to load a key's value. It lasts at most a second at first, and `leaseMs` from each renewal. */
@@ -52,11 +56,11 @@ export type Invoke<T> = (
 ) => grpc.ClientUnaryCall | void;
 
 export type Request =
-  | { kind: "get" | "lease"; inLoader?: boolean; needsPermit?: boolean }
+  | { kind: "get" | "lease"; inLoader?: boolean; needsPermit?: boolean; queryId?: number }
   | { kind: "set"; value: Buffer; ttlMs: number; staleMs: number }
   | { kind: "delete" }
-  | { kind: "operation"; operation: driver.KeyOperation }
-  /** Invalidations with the same `name` remove the same entries. */
+  | { kind: "operation"; operation: driver.KeyOperation; part?: CollectionPart }
+  /** Invalidations with the same `name` remove the same entries. With `Effect.Once`, no attempt is repeated. */
   | { kind: "unary"; invoke: Invoke<unknown>; name?: string };
 
 export enum Effect {
@@ -88,6 +92,8 @@ export class Call {
   /** The call's first batch and its position there, which together give its request id. */
   firstBatch?: { requestId: bigint; sentAt: number };
   firstRow = 0;
+  /** Whether its last attempt had a batch of its own. */
+  isAlone = false;
   maybeExecuted = false;
   /** When the attempt in flight expires; 0 if there is none. */
   inFlightUntil = 0;
@@ -113,7 +119,15 @@ export class Call {
   ) {
     const set = request.kind === "operation" ? request.operation.set : undefined;
     const payload = request.kind === "set" ? request.value.length : set ? set.value.length + set.tags.join().length : 0;
-    this.bytes = OVERHEAD_BYTES + key.length + payload;
+    this.bytes = OVERHEAD_BYTES + key.length + payload + (this.part?.bytes ?? 0);
+  }
+
+  get part(): CollectionPart | undefined {
+    return this.request.kind === "operation" ? this.request.part : undefined;
+  }
+
+  get queryId(): number {
+    return (this.request.kind === "lease" && this.request.queryId) || 0;
   }
 
   get inLoader(): boolean {
@@ -147,10 +161,23 @@ export class Call {
 
   /** Returns when an attempt that starts now expires. Nodes remember a retry for 10 seconds, so none lasts longer. */
   attemptExpiry(now: number): number {
-    // No retry stops a lost invalidation, so it must leave time for the writes that wait for it.
-    const leavesTime = this.canFailOver || this.effect === Effect.Invalidation;
+    // No retry stops a lost invalidation or message, so it must leave time for the writes that wait for it.
+    const leavesTime = this.canFailOver || (this.request.kind === "unary" && this.effect !== Effect.None);
     return now + Math.min(10_000, (this.deadline - now) / (leavesTime ? 2 : 1));
   }
+}
+
+/** Whether the request stores what was loaded under a lease. */
+export function isFill(request: Request): boolean {
+  return request.kind === "operation" && !!(request.operation.set ?? request.part?.options)?.leaseToken.length;
+}
+
+/** Whether the result is that of a write which has stored a value, or changed a collection. */
+export function isStored(request: Request, result: unknown): boolean {
+  if (request.kind !== "operation") return request.kind === "set";
+  const { set, collection } = result as driver.KeyResult;
+  if (!request.part) return set?.outcome === pb.SetOutcome.STORED;
+  return (collection?.[request.part.name] as { state?: CollectionState })?.state?.outcome === CollectionOutcome.DONE;
 }
 
 export function hasValue(outcome: pb.GetOutcome): boolean {

@@ -6,6 +6,10 @@ import { isPlain } from "./json.js";
 export const MAX_KEY_BYTES = 3072;
 export const MAX_TAG_BYTES = 128;
 const MAX_TAGS = 16;
+/** In one request on a collection. */
+const MAX_ELEMENTS = 10_000;
+export const MINUTE_MS = 60_000;
+export const DAY_MS = 86_400_000;
 export const TEN_YEARS_MS = 315_360_000_000;
 
 export function invalid(field: string, bound: string, got: unknown): InvalidArgumentError {
@@ -18,14 +22,14 @@ function describe(value: unknown): string {
 }
 
 /** Refuses what JavaScript would ignore: unknown options, and arguments after them. */
-export function options(given: unknown, names: readonly string[], surplus: readonly unknown[] = []): void {
+export function options(given: unknown, names: readonly string[], surplus?: readonly unknown[]): void {
   if (typeof given !== "object" || !given || Array.isArray(given) || !isPlain(given)) {
     throw invalid("options", `an object with any of ${names.join(", ")}`, given);
   }
   for (const name in given) {
     if (!names.includes(name)) throw invalid("options", `an object with any of ${names.join(", ")}`, `"${name}"`);
   }
-  if (surplus.length) throw invalid("options", "the last argument", `${surplus.length} more`);
+  if (surplus?.length) throw invalid("options", "the last argument", `${surplus.length} more`);
 }
 
 export function signal(value: AbortSignal | undefined): AbortSignal | undefined {
@@ -74,6 +78,53 @@ export function entries<T>(pairs: Iterable<readonly [string, T]>): Map<string, T
     checked.set(text("key", pair[0]), pair[1]);
   }
   return checked;
+}
+
+/** An object, or pairs of name and value such as a Map. */
+export type Pairs<T> = Iterable<readonly [string, T]> | Readonly<Record<string, T>>;
+
+export function pairs<T>(field: string, given: Pairs<T>, max = MAX_ELEMENTS): [string, T][] {
+  const bound = "an object, or an iterable of [name, value] such as a Map";
+  if (isIterable(given)) {
+    const all = elements(field, given as Iterable<[string, T]>, max);
+    if (all.every((pair) => Array.isArray(pair) && pair.length === 2)) return all;
+    throw invalid(field, bound, "another element");
+  }
+  if (typeof given !== "object" || !given || !isPlain(given)) throw invalid(field, bound, given);
+  return elements(field, Object.entries(given), max);
+}
+
+export function elements<T>(field: string, given: Iterable<T>, max = MAX_ELEMENTS): T[] {
+  if (!isIterable(given)) throw invalid(field, "an array or another iterable", given);
+  const all = [...given];
+  if (all.length > max) throw invalid(field, `at most ${max}`, all.length);
+  return all;
+}
+
+/** Returns the names or members of one request. */
+export function texts(field: string, given: Iterable<string>): string[] {
+  const all = elements(field, given);
+  for (const each of all) text(field, each);
+  return all;
+}
+
+/** Returns a count as nodes take it, for which 0 means all. */
+export function count(value: number | undefined): number {
+  return value === undefined ? 0 : integer("count", value, 1, MAX_ELEMENTS);
+}
+
+export function integer(field: string, value: number, min: number, max: number): number {
+  if (Number.isInteger(value) && value >= min && value <= max) return value;
+  throw invalid(field, `an integer from ${min} to ${max}`, value);
+}
+
+export function score(field: string, value: number): number {
+  if (typeof value === "number" && !Number.isNaN(value)) return value;
+  throw invalid(field, "a number other than NaN", value);
+}
+
+export function loader(value: unknown): void {
+  if (typeof value !== "function") throw invalid("loader", "a function", typeof value);
 }
 
 function isIterable(value: unknown): boolean {

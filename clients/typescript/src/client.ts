@@ -1,12 +1,22 @@
 import { performance } from "node:perf_hooks";
-import { trace, type Tracer } from "@opentelemetry/api";
+import { trace } from "@opentelemetry/api";
+import { allEnded } from "./abort.js";
 import { Effect, hasValue, type Invoke, type Scope } from "./call.js";
 import * as check from "./checks.js";
 import type { Service } from "./cluster.js";
-import { FailedPreconditionError, UnavailableError, type CacheError } from "./errors.js";
+import { Hash } from "./collections/hash.js";
+import { List } from "./collections/list.js";
+import { ELEMENTS_LOST, Pops } from "./collections/pops.js";
+import { SortedSet } from "./collections/sorted-set.js";
+import { UnsortedSet } from "./collections/unsorted-set.js";
+import { enter, findKey, readValue, type Core } from "./core.js";
+import { exactNumber } from "./counter.js";
+import { UnavailableError, type CacheError } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
-import { isInLoader, Loads, uncached, type Loader } from "./loads.js";
+import { jobOf } from "./load-job.js";
+import { loadMany, presentValues, type ManyLoader } from "./load-many.js";
+import { isInLoader, Loads, type Loader } from "./loads.js";
 import { Claim, type Lock } from "./lock.js";
 import type { NearCacheStats } from "./near-cache/metrics.js";
 import { FIELDS } from "./options.js";
@@ -20,24 +30,23 @@ import type {
   LockOptions,
   NearCacheOptions,
   RateLimitOptions,
+  ScanOptions,
   SetOptions,
   Tenant,
   WriteOptions,
 } from "./options.js";
-import { OVERDUE_MS } from "./origin.js";
 import { patternWarning } from "./patterns.js";
 import { Router, type RouterSettings } from "./router.js";
-import { callerKey, namesOf, TenantNames, throwawayKey, type Names, type Pattern } from "./tenants.js";
-import { traced } from "./tracing.js";
+import { scan, type EntryInfo } from "./scan.js";
+import { callerKey, namesOf, TenantNames, type Pattern } from "./tenants.js";
 import { securityOf } from "./tls.js";
+import { publish, Subscription } from "./topics.js";
 import { UNCACHED, UncachedReason } from "./uncached.js";
 import { json, Values, type Codec, type ValueSettings } from "./values.js";
 
 const MAX_PREFIXES = 100;
 const MIB = 1024 * 1024;
-const MINUTE_MS = 60_000;
-const HOUR_MS = 60 * MINUTE_MS;
-const DAY_MS = 24 * HOUR_MS;
+const HOUR_MS = 60 * check.MINUTE_MS;
 
 export interface Entry<T> {
   value: T;
@@ -56,18 +65,6 @@ export interface RateLimitResult {
   retryAfterMs: number;
   /** The time until the bucket is full. */
   resetAfterMs: number;
-}
-
-/** The parts that a client shares with its typed views. */
-interface Core {
-  router: Router;
-  loads: Loads;
-  tracer: Tracer;
-  settings: ValueSettings;
-  closed: AbortSignal;
-  /** Returns the names of the current tenant. Everything behind a method's first lines sees only stored names. */
-  names(): Names;
-  hasTenants: boolean;
 }
 
 /**
@@ -99,13 +96,10 @@ export class Cache<T = unknown> {
 
   /** Returns the value, even a stale one; undefined without one. Rejects with an UndecodableValueError. */
   get<V extends T = T>(key: string, options: CallOptions = {}, ...surplus: []): Promise<V | undefined> {
-    return this.#call(
-      "get",
-      FIELDS.call,
-      options,
-      surplus,
-      (scope) => this.#get(this.#find(this.core.names(), key), scope) as Promise<V | undefined>,
-    );
+    const { core } = this;
+    return enter(core, "get", FIELDS.call, options, surplus, (scope) =>
+      readValue(core, this.#values, findKey(core, core.names(), key), scope),
+    ) as Promise<V | undefined>;
   }
 
   /**
@@ -118,7 +112,7 @@ export class Cache<T = unknown> {
     ...surplus: []
   ): Promise<Entry<V> | null | undefined> {
     return this.#call("get_entry", FIELDS.call, options, surplus, async (scope) => {
-      const stored = this.#find(this.core.names(), key);
+      const stored = findKey(this.core, this.core.names(), key);
       if (!stored) return undefined;
       const request = driver.GetRequest.create({ key: stored, inLoader: isInLoader() });
       const found = await this.#execute("get", request, Effect.None, scope);
@@ -154,28 +148,26 @@ export class Cache<T = unknown> {
     ...surplus: []
   ): Promise<V | undefined> {
     return this.#call("get_or_load", FIELDS.load, options, surplus, (scope) => {
-      if (typeof loader !== "function") throw check.invalid("loader", "a function", typeof loader);
-      const names = this.core.names();
-      const stored = names.find(key);
-      return this.core.loads.get<T>({
-        key: stored ?? throwawayKey(key),
-        loader: stored ? loader : uncached(loader, { key, reason: UncachedReason.NO_TENANT }),
-        values: this.#values,
-        scope,
-        entry: {
-          ttlSeconds: check.ttlMs(options.ttlMs) / 1000,
-          staleSeconds: check.seconds("staleMs", options.staleMs),
-          staleIfErrorSeconds: check.seconds("staleIfErrorMs", options.staleIfErrorMs),
-          tags: stored ? names.tags(options.tags, key) : [],
-        },
-        absentTtlSeconds: check.seconds("absentTtlMs", options.absentTtlMs),
-        loadTimeoutMs: check.duration("loadTimeoutMs", options.loadTimeoutMs ?? 5 * MINUTE_MS, 1, DAY_MS),
-        waitMs: check.duration("waitMs", options.waitMs ?? MINUTE_MS, 0, DAY_MS),
-        queuedMs: options.waitMs ?? OVERDUE_MS,
-        inLoader: isInLoader(),
-        began: performance.now(),
-        background: check.flag("background", options.background),
-      }) as Promise<V | undefined>;
+      check.loader(loader);
+      const job = jobOf<T>(this.core.names(), key, loader, this.#values, options, scope);
+      return this.core.loads.get(job) as Promise<V | undefined>;
+    });
+  }
+
+  /**
+   * Like `getOrLoad` for several keys, and returns those that have a value. It calls the loader once with all keys that
+   * it has to load, which counts as one load at their origin, and waits for those that others are loading. It calls it
+   * again only for keys that the others have not loaded.
+   */
+  getOrLoadMany<V extends T = T>(
+    keys: Iterable<string>,
+    loader: ManyLoader<V>,
+    options: Omit<LoadOptions, "background"> = {},
+    ...surplus: []
+  ): Promise<Map<string, V>> {
+    return this.#call("get_or_load_many", FIELDS.loadMany, options, surplus, (scope) => {
+      check.loader(loader);
+      return loadMany<T>(this.core, this.#values, check.keys(keys), loader, options, scope) as Promise<Map<string, V>>;
     });
   }
 
@@ -232,10 +224,7 @@ export class Cache<T = unknown> {
         ttlSeconds: check.ttlMs(options.ttlMs) / 1000,
       });
       const { value } = await this.#execute("increment", request, Effect.Once, scope);
-      if (typeof delta === "bigint") return value;
-      if (Number.isSafeInteger(Number(value))) return Number(value);
-      const message = `the counter is now ${value}, which a number would round: pass a bigint as delta`;
-      throw new FailedPreconditionError(message, { reason: "COUNTER_OVERFLOW" });
+      return typeof delta === "bigint" ? value : exactNumber(value);
     });
   }
 
@@ -243,11 +232,9 @@ export class Cache<T = unknown> {
   getMany<V extends T = T>(keys: Iterable<string>, options: CallOptions = {}, ...surplus: []): Promise<Map<string, V>> {
     return this.#call("get_many", FIELDS.call, options, surplus, async (scope) => {
       const [names, distinct] = [this.core.names(), check.keys(keys)];
-      const stored = distinct.map((key) => this.#find(names, key));
-      const values = await Promise.all(stored.map((key) => this.#get(key, scope)));
-      return new Map(
-        distinct.map((key, row) => [key, values[row] as V] as const).filter(([, value]) => value !== undefined),
-      );
+      const stored = distinct.map((key) => findKey(this.core, names, key));
+      const values = await Promise.all(stored.map((key) => readValue(this.core, this.#values, key, scope)));
+      return presentValues(distinct, values as (V | undefined)[]);
     });
   }
 
@@ -264,7 +251,7 @@ export class Cache<T = unknown> {
     });
   }
 
-  /** Deletes the entries, not atomically. Returns how many there were, which may be too low after a retry. */
+  /** Deletes the entries, not atomically. Returns how many there were. */
   deleteMany(keys: Iterable<string>, options: CallOptions = {}, ...surplus: []): Promise<number> {
     return this.#call("delete_many", FIELDS.call, options, surplus, async (scope) => {
       const names = this.core.names();
@@ -328,47 +315,61 @@ export class Cache<T = unknown> {
     return this.#lock(key, options, surplus, false);
   }
 
+  /** Returns a handle for the hash at the key, whose values go through this view's codec. */
+  hash<V extends T = T>(key: string): Hash<V> {
+    return new Hash(this.core, this.#values as unknown as Values<V>, key);
+  }
+
+  /** Returns a handle for the list at the key, whose elements go through this view's codec. */
+  list<V extends T = T>(key: string): List<V> {
+    return new List(this.core, this.#values as unknown as Values<V>, key);
+  }
+
+  unsortedSet(key: string): UnsortedSet {
+    return new UnsortedSet(this.core, this.#values as Values<unknown>, key);
+  }
+
+  /** Returns a handle for the sorted set at the key. Its `entries` reads values through this view's codec. */
+  sortedSet<V extends T = T>(key: string): SortedSet<V> {
+    return new SortedSet(this.core, this.#values as unknown as Values<V>, key);
+  }
+
+  /**
+   * Sends a message to the topic's subscribers, and returns their number. Messages are not kept, and all tenants share
+   * a topic. A message is never sent twice: if it may or may not have been sent, that is an OutcomeUnknownError.
+   */
+  publish(topic: string, value: T, options: CallOptions = {}, ...surplus: []): Promise<number> {
+    return this.#call("publish", FIELDS.call, options, surplus, (scope) =>
+      publish(this.core, check.text("topic", topic), this.#values.bounded(this.#values.encode(value)), scope),
+    );
+  }
+
+  /** Every message that is published after this resolves is delivered, or reported as a gap. `signal` ends only this call. */
+  subscribe<V extends T = T>(topic: string, options: CallOptions = {}, ...surplus: []): Promise<Subscription<V>> {
+    return this.#call("subscribe", FIELDS.call, options, surplus, (scope) =>
+      Subscription.open(this.core, this.#values as unknown as Values<V>, check.text("topic", topic), scope),
+    );
+  }
+
+  /**
+   * Lists the entries whose keys start with the prefix, in no particular order, a page at a time. An entry that exists
+   * during the whole scan is listed, even if nodes fail or join; it may then be listed twice. If no replica could stand
+   * in for a node, an UnavailableError follows the other entries.
+   */
+  scan<V extends T = T>(prefix = "", options: ScanOptions = {}, ...surplus: []): AsyncGenerator<EntryInfo<V>, void> {
+    check.options(options, FIELDS.scan, surplus);
+    check.flag("values", options.values);
+    return scan(this.core, this.#values as unknown as Values<V>, this.core.names().scan(prefix), options);
+  }
+
   #call<R>(
     name: string,
     fields: readonly string[],
     options: CallOptions,
     surplus: [],
     run: (scope: Scope) => Promise<R>,
-  ): Promise<R> {
-    try {
-      check.options(options, fields, surplus);
-      return traced(this.core.tracer, name, check.signal(options.signal), run);
-    } catch (error) {
-      return Promise.reject(error);
-    }
-  }
-
-  /** Returns the stored key of a read, or undefined if it misses for lack of a tenant. */
-  #find(names: Names, key: string): string | undefined {
-    const stored = names.find(key);
-    if (!stored) this.core.router.uncached.add(key, UncachedReason.NO_TENANT);
-    return stored;
-  }
-
-  #get(key: string | undefined, scope: Scope): Promise<T | undefined> {
-    if (!key) return Promise.resolve(undefined);
-    const inLoader = isInLoader();
-    const found = inLoader ? undefined : this.core.router.nearCache.read(key, false, scope.signal);
-    if (!found) return this.#getFromNode(key, inLoader, scope);
-    if (found instanceof Promise) {
-      return found.then((copy) => (copy ? this.#values.decodeKept(copy) : this.#getFromNode(key, false, scope)));
-    }
-    try {
-      return Promise.resolve(this.#values.decodeKept(found));
-    } catch (error) {
-      return Promise.reject(error);
-    }
-  }
-
-  #getFromNode(key: string, inLoader: boolean, scope: Scope): Promise<T | undefined> {
-    return this.core.router
-      .submit<Buffer | undefined>(key, { kind: "get", inLoader }, Effect.None, scope)
-      .then(this.#values.decode);
+  ) {
+    return enter(this.core, name, fields, options, surplus, run);
   }
 
   #set(
@@ -460,7 +461,7 @@ export class Cache<T = unknown> {
 
   #lock(key: string, options: LockOptions, surplus: [], wait: boolean): Promise<Lock | undefined> {
     return this.#call("lock", FIELDS.lock, options, surplus, (scope) => {
-      const ttlMs = check.duration("ttlMs", options.ttlMs ?? 30_000, 100, DAY_MS);
+      const ttlMs = check.duration("ttlMs", options.ttlMs ?? 30_000, 100, check.DAY_MS);
       const { router, closed, settings, names } = this.core;
       return new Claim(router, closed, settings.onError, names().sharedKey(key), ttlMs).acquire(wait, scope);
     });
@@ -485,7 +486,8 @@ export class Client extends Cache implements AsyncDisposable {
     const tracer = (options.tracerProvider ?? trace).getTracer("cacheservice");
     const router = new Router(settings);
     const loads = new Loads(router, closed.signal, settings.onError, options.isOutage);
-    super({ router, loads, tracer, settings, closed: closed.signal, names, hasTenants }, json());
+    const pops = new Pops(router, closed.signal, settings);
+    super({ router, loads, pops, tracer, settings, closed: closed.signal, names, hasTenants }, json());
     this.#closed = closed;
     const { prefixes } = settings.nearCache || {};
     const warning = patternWarning({ "tenants.shared": options.tenants?.shared, "nearCache.prefixes": prefixes });
@@ -502,9 +504,10 @@ export class Client extends Cache implements AsyncDisposable {
   }
 
   /**
-   * Returns a generated client, such as CollectionServiceClient, on the connection to the key's primary or another
+   * Returns a generated client, such as ExplainServiceClient, on the connection to the key's primary or another
    * healthy node. Its calls do not fail over, so get a new one for each use. Do not close it.
    * It knows no tenants, so with those, `key` and the keys of its requests must come from `storedKey`.
+   * For topics, which all tenants share, use `publish` and `subscribe`.
    */
   async stub<S>(service: Service<S>, key = "", options: CallOptions = {}, ...surplus: []): Promise<S> {
     check.options(options, FIELDS.call, surplus);
@@ -518,13 +521,14 @@ export class Client extends Cache implements AsyncDisposable {
   }
 
   /**
-   * Aborts loaders and releases their leases, waits for the calls in progress, and closes the connections.
+   * Ends loads, subscriptions and waiting pops, waits for the calls in progress, and closes the connections.
    * Locks that are still held are left to expire, because their holders may still be working.
    */
   close(): Promise<void> {
     this.#closed.abort(new UnavailableError("the client is closed"));
-    const { loads, router } = this.core;
-    return (this.#closing ??= Promise.all([router.nearCache.close(), loads.drain()]).then(() => router.close()));
+    const { loads, pops, router } = this.core;
+    const drain = () => Promise.all([router.nearCache.close(), loads.drain(), pops.drain()]);
+    return (this.#closing ??= drain().then(() => router.close()));
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -585,20 +589,15 @@ function nearCacheOf(option: NearCacheOptions | false = {}): NearCacheOptions | 
 function throttledWarnings(): (error: CacheError) => void {
   const quietUntil = new Map<string, number>();
   return (error) => {
-    // Each of these names something to delete. They may come at exit, when a warning would no longer be printed.
-    if (error.reason === "LOCK_NOT_RELEASED" || error.reason === "WRITES_LOST") {
+    // Each of these names something to repair. They may come at exit, when a warning would no longer be printed.
+    if (["LOCK_NOT_RELEASED", "WRITES_LOST", ELEMENTS_LOST].includes(error.reason)) {
       return console.error(`cacheservice: ${error.message}`);
     }
     // A warning of uncached calls comes only once.
     if (error.reason !== UNCACHED && performance.now() < (quietUntil.get(error.reason) ?? 0)) return;
-    quietUntil.set(error.reason, performance.now() + MINUTE_MS);
+    quietUntil.set(error.reason, performance.now() + check.MINUTE_MS);
     process.emitWarning(error.message, "CacheServiceWarning", error.reason);
   };
-}
-
-/** Like Promise.all, but rejects only when all writes have ended, so that none overtakes the caller's next one. */
-function allEnded<T>(writes: Promise<T>[]): Promise<T[]> {
-  return Promise.all(writes).catch(() => Promise.allSettled(writes).then(() => Promise.all(writes)));
 }
 
 function isDeleted(outcome: pb.DeleteOutcome): boolean {

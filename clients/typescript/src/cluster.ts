@@ -17,8 +17,9 @@ const MAX_REFRESH_MS = 5000;
 const SHARE_REFRESH_MS = 2000;
 /** The time that nodes have to respond in the search for a majority, and the pause between two searches. */
 const SEARCH_MS = 1000;
+const MAX_RESPONSE_BYTES = 1024 * 1024 * 1024;
 const CHANNEL_OPTIONS: grpc.ChannelOptions = {
-  "grpc.max_receive_message_length": 1024 * 1024 * 1024,
+  "grpc.max_receive_message_length": MAX_RESPONSE_BYTES,
   "grpc.enable_retries": 0,
   "grpc.enable_channelz": 0,
   "grpc.enable_http_proxy": 0, // https_proxy is meant for the internet.
@@ -41,7 +42,7 @@ export interface ClusterSettings {
   onError(error: CacheError): void;
 }
 
-/** The constructor of a generated client, such as CollectionServiceClient. */
+/** The constructor of a generated client, such as ExplainServiceClient. */
 export type Service<S> = new (address: string, credentials: grpc.ChannelCredentials, options: grpc.ClientOptions) => S;
 
 /** Keeps a connection to each target, and to each member of the ring that it has needed. */
@@ -88,6 +89,12 @@ export class Cluster {
 
   get isDown(): boolean {
     return this.connections.every((connection) => connection.isDown);
+  }
+
+  /** The size of a message that the channels are sure to accept. */
+  get maxResponseBytes(): number {
+    const given = this.settings.channelOptions["grpc.max_receive_message_length"] ?? 0;
+    return given > 0 ? Math.min(given, MAX_RESPONSE_BYTES) : MAX_RESPONSE_BYTES;
   }
 
   /** The last one that a node has sent. */

@@ -308,11 +308,11 @@ export class Connection {
       if (maybeExecuted || this.#unaryClocks.size >= MAX_CLOCKS) this.#unaryClocks.clear();
       const { clock_id: id, clock_ms: reading } = error.metadata;
       if (id) this.#unaryClocks.set(encodeURIComponent(id), new NodeClock(Number(reading), performance.now()));
-      if (maybeExecuted) {
-        call.lostUntil = Math.max(call.lostUntil, expiresAt);
-        this.#penalizedUntil = performance.now() + PENALTY_MS;
-      }
-      this.#fail([call], error, maybeExecuted);
+      if (maybeExecuted) this.#penalizedUntil = performance.now() + PENALTY_MS;
+      // No node publishes a message that has no deadline on its clock.
+      const isLost = maybeExecuted && (call.effect !== Effect.Once || clocks.length > 0);
+      if (isLost) call.lostUntil = Math.max(call.lostUntil, expiresAt);
+      this.#fail([call], error, isLost);
     });
   }
 

@@ -40,6 +40,19 @@ export class UndecodableValueError extends FailedPreconditionError {
   static override readonly reason = "UNDECODABLE_VALUE";
 }
 
+/** A pop has removed elements that the codec cannot read. */
+export class UndecodableElementsError extends UndecodableValueError {
+  constructor(
+    /** As they were stored. */
+    readonly elements: Buffer[],
+    cause: unknown,
+  ) {
+    super(`${elements.length} elements have left the list in this error, because ${(cause as Error).message}`, {
+      cause,
+    });
+  }
+}
+
 /** A limit on load, memory or size was reached, in a node or in the client: for example OVERLOADED. */
 export class ResourceExhaustedError extends CacheError {
   static override readonly reason = "RESOURCE_EXHAUSTED";
@@ -50,7 +63,7 @@ export class UnavailableError extends CacheError {
   static override readonly reason: string = "UNAVAILABLE";
 }
 
-/** An increment, a rate limit or a conditional write may have been executed. A retry could apply it twice. */
+/** A write that must take effect once, such as an increment, may have been executed. A retry could repeat it. */
 export class OutcomeUnknownError extends UnavailableError {
   static override readonly reason = "OUTCOME_UNKNOWN";
 }

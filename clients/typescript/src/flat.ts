@@ -1,8 +1,10 @@
 // Converts a call that is alone to a FlatRequest, which costs a node less than a batch, and the response to its result.
 
 import { hasValue, leasedRead, type Call, type Lease, type LeasedRead } from "./call.js";
+import { FORMS, type Name } from "./collections/operations.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
+import { HashSetRequest } from "./generated/cacheservice/v1/collections.js";
 
 /** Nodes gain nothing from a larger flat message. */
 const MAX_FLAT_BYTES = 32 * 1024;
@@ -17,6 +19,8 @@ export function flatten({ key, request, bytes }: Call): driver.FlatRequest | und
   if (request.kind === "get") fields = { kind: driver.FlatKind.GET };
   else if (request.kind === "lease") fields = { kind: driver.FlatKind.GET_OR_LEASE, first: 1n };
   else if (request.kind === "delete") fields = { kind: driver.FlatKind.DELETE };
+  else if (request.kind === "operation" && request.part)
+    fields = collectionFields(request.part.name, request.operation.collection!);
   else if (request.kind === "operation") fields = fieldsOf(request.operation);
   else if (request.kind === "set")
     fields = {
@@ -59,6 +63,28 @@ function fieldsOf(operation: driver.KeyOperation): driver.FlatRequest | undefine
   return undefined;
 }
 
+function collectionFields(name: Name, operation: driver.CollectionOperation): driver.FlatRequest {
+  const { hashGet, hashSet } = operation;
+  if (hashGet?.names.length === 1 && !hashGet.inLoader) {
+    return { kind: driver.FlatKind.HASH_GET, value: Buffer.from(hashGet.names[0]) };
+  }
+  if (hashSet?.fields.length && hashSet.fields.every(({ value, ttlSeconds }) => value.length && !ttlSeconds)) {
+    const { ttlSeconds, renews, ifVersion, ...others } = hashSet.options!;
+    if (ifVersion === undefined && Object.values(others).every(isUnset)) {
+      const { value } = rpc(0n, HashSetRequest, {
+        key: "",
+        fields: hashSet.fields,
+        ifAbsent: false,
+        options: undefined,
+      });
+      const [second, third] = [BigInt(hashSet.ifAbsent), BigInt(renews)];
+      return { kind: driver.FlatKind.HASH_SET, value, ttlMs: ms(ttlSeconds), second, third };
+    }
+  }
+  const [field, type] = FORMS[name];
+  return { ...rpc<any>(field, type, operation[name]), kind: driver.FlatKind.COLLECTION_RPC };
+}
+
 function rpc<T>(field: bigint, type: { encode(request: T): { finish(): Uint8Array } }, request: T): driver.FlatRequest {
   return { kind: driver.FlatKind.KEY_RPC, first: field, value: Buffer.from(type.encode(request).finish()) };
 }
@@ -83,6 +109,7 @@ export function unflatten(
   if (kind === driver.FlatKind.SET) return version;
   if (kind === driver.FlatKind.DELETE) return outcome;
   if (!kind || request.kind !== "operation") throw new RangeError("the request was not flat");
+  if (request.part) return { collection: collectionResult(request.part.name, request.operation, kind, response) };
   return kind === driver.FlatKind.KEY_RPC ? rpcResult(request.operation, value) : keyResult(kind, response);
 }
 
@@ -103,6 +130,21 @@ function rpcResult({ get, set, release, delete: deletion }: driver.KeyOperation,
   if (release) return { release: driver.ReleaseLeaseResponse.decode(value) };
   if (deletion) return { delete: pb.DeleteResponse.decode(value) };
   throw new RangeError("the operation has no flat rpc");
+}
+
+function collectionResult(
+  name: Name,
+  { collection }: driver.KeyOperation,
+  kind: driver.FlatKind,
+  { outcome = 0, version = 0n, first, second, third, value = EMPTY }: driver.FlatResponse,
+): driver.CollectionResult {
+  if (kind === driver.FlatKind.COLLECTION_RPC) return { [name]: FORMS[name][2].decode(value) };
+  if (kind === driver.FlatKind.HASH_SET) {
+    const state = { outcome, version, replicas: Number(first), size: Number(second) };
+    return { hashSet: { state, added: Number(third) } };
+  }
+  const fields = hasValue(outcome) ? [{ name: collection!.hashGet!.names[0], value, ttlSeconds: 0 }] : [];
+  return { hashGet: driver.HashGetResponse.create({ fields }) };
 }
 
 function keyResult(kind: driver.FlatKind, response: driver.FlatResponse): driver.KeyResult {

@@ -3,8 +3,17 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { performance } from "node:perf_hooks";
 import { inspect } from "node:util";
-import { abortable, backoff, onAbort, sleep, watcher, within } from "./abort.js";
-import { Effect, hasValue, leasedRead, type Lease, type LeasedRead, type Scope } from "./call.js";
+import { abortable, allEnded, backoff, onAbort, sleep, watcher, within } from "./abort.js";
+import {
+  Effect,
+  hasValue,
+  isStored,
+  leasedRead,
+  type Lease,
+  type LeasedRead,
+  type Request,
+  type Scope,
+} from "./call.js";
 import { cut, invalid, seconds, ttlMs } from "./checks.js";
 import { kindOf, type Predicate } from "./error-kind.js";
 import {
@@ -17,8 +26,9 @@ import {
 } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
+import type { OriginSettings } from "./generated/cacheservice/v1/cluster.js";
 import type { WriteOptions } from "./options.js";
-import { originOf, OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS } from "./origin.js";
+import { originOf, OutageOrigins, OVERDUE_MS, SLOW_FAILURE_MS, type Admission } from "./origin.js";
 import type { Router } from "./router.js";
 import { isLost, isOutage, isTooLarge } from "./status.js";
 import { clearTimeout, setImmediate, setTimeout } from "./timers.js";
@@ -98,6 +108,12 @@ export interface Job<T> {
   queuedMs: number;
   background: boolean;
   inLoader: boolean;
+  /** Set if it loads a collection, whose `values` are serialized operations. Returns the request that stores one. */
+  collectionFill?: (data: Buffer, leaseToken: Buffer) => Request;
+  /** Set if it is one key of many. */
+  query?: SharedQuery;
+  /** Its first read, if that has been made for it. The read is undefined in an outage. */
+  first?: { read?: LeasedRead };
   /** Whether it is in a loader, but no load around it has a permit at its origin. */
   needsPermit?: boolean;
   /** Whether it is in a loader, and loads for itself once its wait for another load is over. */
@@ -132,9 +148,19 @@ export interface Job<T> {
   verified?: { data?: Buffer };
 }
 
+/** What the jobs of one call of `getOrLoadMany` share. */
+export interface SharedQuery {
+  id: number;
+  /** The job waits for another load, so the query goes on without it. */
+  onWait(job: Job<unknown>): void;
+  /** In an outage, all keys of an origin need only one permit. */
+  sharePermit(origin: OriginSettings | undefined, admit: () => Admission): Admission;
+}
+
 /** A loader's result. An absence has neither `data` nor `unencodable`. */
 interface Loaded {
   data?: Buffer;
+  isCollection?: boolean;
   /** When the Set was sent that has stored it. */
   storedAt?: number;
   /** Other callers cannot get a copy of such a value. */
@@ -195,7 +221,12 @@ async function asWait<T>(wait: Promise<T>): Promise<T> {
 }
 
 export function isInLoader(): boolean {
-  return enclosingJobs().length > 0;
+  return enclosing.getStore() !== undefined && enclosingJobs().length > 0;
+}
+
+/** @internal Runs a query that stands for the loaders of these jobs. */
+export function withinLoaders<T>(jobs: Job<unknown>[], query: () => T): T {
+  return enclosing.run([...enclosingJobs(), ...jobs], query);
 }
 
 /** Loads each missing value once, as clients/conformance/PROTOCOL.md#leases describes. */
@@ -217,11 +248,10 @@ export class Loads {
   }
 
   async get<T>(job: Job<T>): Promise<T | undefined> {
-    if (job.inLoader && enclosingJobs().some((each) => each.key === job.key && calling.get(each) === this)) {
-      throw new FailedPreconditionError("a loader reads the key that it is loading", { reason: "RECURSIVE_LOAD" });
-    }
+    this.#refuseRecursion(job);
     const { cluster, nearCache } = this.router;
-    const found = job.inLoader ? undefined : nearCache.read(job.key, true, job.scope.signal);
+    const mayUseCopy = !(job.inLoader || job.first || job.collectionFill);
+    const found = mayUseCopy ? nearCache.read(job.key, true, job.scope.signal) : undefined;
     const copy = found instanceof Promise ? await found : found;
     try {
       if (copy) return job.values.decodeKept(copy);
@@ -229,19 +259,57 @@ export class Loads {
       // The ordinary way reports an undecodable value, and replaces it.
     }
     try {
-      if (job.inLoader && !cluster.topology && cluster.described) await abortable(cluster.described, job.scope.signal);
+      if (job.inLoader && !job.first && !cluster.topology) await this.#described(job);
       for (let round = 1, askedAt = job.began; ; round++, askedAt = performance.now()) {
         if (job.inLoader) this.#planWait(job);
         const result = await this.#try(job);
         if (result !== QUEUED) return result;
         if (isRefused(job, askedAt)) return await this.#stopWaiting(job);
         const pauseMs = Math.max(0, Math.min(backoff(round, MAX_POLL_MS), waitLeft(job)));
+        job.query?.onWait(job);
         await asWait(abortable(sleep(pauseMs, this.closed), job.scope.signal));
         if (waitLeft(job) <= 0) return await this.#stopWaiting(job);
       }
     } catch (error) {
       throw explained(job, error);
     }
+  }
+
+  /** Gives the jobs of one call their first reads. If one fails, it releases the leases of the others. */
+  async readFirst(jobs: Job<unknown>[]): Promise<void> {
+    for (const job of jobs) this.#refuseRecursion(job);
+    const { cluster, nearCache } = this.router;
+    if (jobs[0]?.inLoader && !cluster.topology) await this.#described(jobs[0]);
+    const readFirst = async (job: Job<unknown>) => {
+      if (job.inLoader) this.#planWait(job);
+      const found = job.inLoader ? undefined : nearCache.read(job.key, true, job.scope.signal);
+      const copy = found instanceof Promise ? await found : found;
+      job.first = { read: copy ? { found: true, data: copy.data && Buffer.from(copy.data) } : await this.#read(job) };
+    };
+    try {
+      await allEnded(jobs.map(readFirst));
+    } catch (error) {
+      for (const { key, first } of jobs)
+        if (first?.read?.lease) this.router.onUnwantedLease(key, first.read.lease.token);
+      throw error;
+    }
+  }
+
+  /** Repeats a read with further options. The caller must use the lease that it may bring. */
+  async askAgain(job: Job<unknown>, last: LeasedRead, lease: Partial<driver.LeaseOptions>) {
+    const read = await this.#ask(job, last.ticket, false, lease);
+    return read && { ...read, lease: claim(read) };
+  }
+
+  #refuseRecursion(job: Job<unknown>): void {
+    if (job.inLoader && enclosingJobs().some((each) => each.key === job.key && calling.get(each) === this)) {
+      throw new FailedPreconditionError("a loader reads the key that it is loading", { reason: "RECURSIVE_LOAD" });
+    }
+  }
+
+  async #described({ scope }: Job<unknown>): Promise<void> {
+    const { described } = this.router.cluster;
+    if (described) await abortable(described, scope.signal);
   }
 
   /** Decides by the latest topology whether a nested load needs a permit, and so how long it waits. */
@@ -257,6 +325,7 @@ export class Loads {
     let hasRemoved = false;
     let read = await this.#read(job); // Undefined while the cache cannot be used.
     for (let round = 0, askedAt = job.began; read; round++) {
+      if (job.collectionFill) read = this.#asCollection(job, read);
       job.queued = mustWait(read) ? read.failure : undefined;
       const lease = claim(read);
       const value = values.tryDecode(read.data);
@@ -283,6 +352,15 @@ export class Loads {
     return this.#withoutLease(job);
   }
 
+  /** Takes an awaited collection for the value, and a value for the wrong kind. */
+  #asCollection({ key }: Job<unknown>, read: LeasedRead): LeasedRead {
+    if (read.collection) return { found: true, data: read.collection };
+    if (!read.data) return read;
+    const lease = claim(read);
+    if (lease) this.router.onUnwantedLease(key, lease.token);
+    throw new FailedPreconditionError("the key holds a value", { reason: "WRONG_KIND" });
+  }
+
   /** Waits until all loads have ended, and have filled or released their leases. */
   async drain(): Promise<void> {
     await Promise.allSettled(this.#running);
@@ -294,13 +372,16 @@ export class Loads {
     else for (const loading of this.#latest.keys()) if (loading.startsWith(key)) this.#latest.delete(loading);
   };
 
-  #read({ key, scope, inLoader, needsPermit }: Job<unknown>): Promise<LeasedRead | undefined> {
-    const read = this.router.submit<LeasedRead>(key, { kind: "lease", inLoader, needsPermit }, Effect.None, scope);
-    return read.catch(this.#bypass);
+  #read(job: Job<unknown>): Promise<LeasedRead | undefined> {
+    const { key, scope, inLoader, needsPermit, query, first } = job;
+    job.first &&= undefined;
+    if (first) return Promise.resolve(first.read);
+    const request = { kind: "lease", inLoader, needsPermit, queryId: query?.id } as const;
+    return this.router.submit<LeasedRead>(key, request, Effect.None, scope).catch(this.bypass);
   }
 
   /** Lets a caller load without the cache after an outage. */
-  readonly #bypass = (cause: unknown): undefined => {
+  readonly bypass = (cause: unknown): undefined => {
     this.closed.throwIfAborted();
     if (!isOutage(cause)) throw cause;
     this.onError(new UnavailableError(`loading without the cache: ${cause.message}`, { cause }));
@@ -321,7 +402,11 @@ export class Loads {
       const untilPollMs = MAX_POLL_MS - ((performance.now() - flight.began) % MAX_POLL_MS);
       const shared = (await waitFor(job, flight.ended.promise, untilPollMs))?.shared;
       const asOf = job.inLoader ? flight.began : (shared?.storedAt ?? flight.began);
-      if (shared && job.began < asOf) return { found: true, data: shared.data };
+      if (shared && job.began < asOf) {
+        const { data, isCollection } = shared;
+        if (!data || !isCollection) return { found: true, data };
+        return { found: false, collection: data, awaited: driver.AwaitedLoad.COLLECTION };
+      }
     }
     const name = `${ticket} ${job.inLoader} ${job.needsPermit} ${job.key}`;
     const joined = this.#polls.get(name);
@@ -344,9 +429,15 @@ export class Loads {
   }
 
   /** Continues a wait. A long poll is a unary call, because a batch would wait for all its keys. */
-  async #ask(job: Job<unknown>, ticket: bigint | undefined, isLong: boolean): Promise<LeasedRead | undefined> {
+  async #ask(
+    job: Job<unknown>,
+    ticket: bigint | undefined,
+    isLong: boolean,
+    more?: Partial<driver.LeaseOptions>,
+  ): Promise<LeasedRead | undefined> {
     const [{ key, inLoader, needsPermit }, scope] = [job, { trace: job.scope.trace }];
-    const get = driver.GetRequest.create({ key, ticket, inLoader, lease: { shortFirst: true, needsPermit } });
+    const options = { shortFirst: true, needsPermit, queryId: job.query?.id, ...more };
+    const get = driver.GetRequest.create({ key, ticket, inLoader, lease: options });
     const inBatch = () => this.router.operation(key, { get }, Effect.None, scope).then((result) => result.get);
     // An attempt gets half of the call's time, and a node may hold it for half of that.
     const asked = isLong
@@ -358,13 +449,15 @@ export class Loads {
           // In a batch, it is repeated until the timeout.
           .catch((error: CacheError) => (error.reason === "OVERLOADED" ? inBatch() : Promise.reject(error)))
       : inBatch();
-    const response = await asked.catch(this.#bypass);
+    const response = await asked.catch(this.bypass);
     if (!response) return undefined;
     const { loadFailure: failure, awaitedLoad, leaseToken: token, leaseMs, recentlyChanged } = response;
     const lease = token.length ? { token, leaseMs, recentlyChanged } : undefined;
     // If the load needs a lease, the callers that share this read and do not get it must wait on.
     const awaited = lease && awaitedLoad !== driver.AwaitedLoad.FAILED ? undefined : awaitedLoad;
-    const read = { ...leasedRead(response.outcome, response.value), failure, awaited, lease, ticket: response.ticket };
+    const { outcome, value } = response;
+    const collection = awaited === driver.AwaitedLoad.COLLECTION ? value : undefined;
+    const read = { ...leasedRead(outcome, value), failure, awaited, collection, lease, ticket: response.ticket };
     // By then a caller has claimed the lease, unless all have left.
     if (lease) setImmediate(() => claim(read) && this.router.onUnwantedLease(key, token));
     return read;
@@ -418,7 +511,7 @@ export class Loads {
       if (!outcome || outcome.isAbandoned) continue;
       if (outcome.kind === pb.ErrorKind.ANSWER) break; // Each caller gets its own.
       const { shared, error } = outcome;
-      const value = job.values.tryDecode(shared?.data);
+      const value = isOfKind(job, shared) ? job.values.tryDecode(shared?.data) : undefined;
       if (shared && (value !== undefined || !shared.data)) return value;
       if (error && performance.now() - flight.began >= SLOW_FAILURE_MS && ++slowFailures === 2) {
         throw loadFailed(driver.LoadFailure.create({ error, errorKind: outcome.kind }));
@@ -429,7 +522,9 @@ export class Loads {
   }
 
   #takePermit(job: Job<unknown>): boolean {
-    const permit = this.#origins.admit(job.key, this.router.cluster.topology);
+    const { topology } = this.router.cluster;
+    const admit = () => this.#origins.admit(job.key, topology);
+    const permit = job.query ? job.query.sharePermit(originOf(job.key, topology), admit) : admit();
     if (typeof permit === "string") job.queued = driver.LoadFailure.create({ error: permit, mayWait: true });
     else job.freePermit = permit;
     return !job.queued;
@@ -497,7 +592,8 @@ export class Loads {
     this.#running.add(load);
     if (lease) this.#keepRenewing(job, lease, load);
     load.then(
-      (loaded) => flight?.ended.resolve(loaded.unencodable ? {} : { shared: loaded }),
+      (loaded) =>
+        flight?.ended.resolve(loaded.unencodable ? {} : { shared: { ...loaded, isCollection: !!job.collectionFill } }),
       (error) =>
         flight?.ended.resolve({ error: describe(error), kind: job.failure?.kind, isAbandoned: this.#isAbandoned(job) }),
     );
@@ -620,29 +716,32 @@ export class Loads {
     const fields = value
       ? { ...entry, value, loadSeconds: (now - began) / 1000 }
       : { absent: true, ttlSeconds: job.absentTtlSeconds, tags: entry.tags };
-    const set = driver.SetRequest.create({ key, leaseToken: lease.token, ...fields });
+    const collection = value && job.collectionFill?.(value, lease.token);
+    const fill =
+      collection ?? operationOf({ set: driver.SetRequest.create({ key, leaseToken: lease.token, ...fields }) });
     try {
-      if (value) job.values.bounded(value);
-      const result = await this.router.operation(key, { set }, Effect.Idempotent, { trace: job.scope.trace });
-      const { outcome, reason } = result.set!;
-      if (outcome === pb.SetOutcome.STORED || reason === driver.NotStoredReason.NO_TTL) return now;
+      if (value && !collection) job.values.bounded(value);
+      const result = await this.router.submit<driver.KeyResult>(key, fill, Effect.Idempotent, {
+        trace: job.scope.trace,
+      });
+      if (isStored(fill, result) || result.set?.reason === driver.NotStoredReason.NO_TTL) return now;
       if (value) this.router.uncached.add(key, UncachedReason.LOST_LEASE);
     } catch (cause) {
-      void this.#storeLater(job, lease, set, cause);
+      void this.#storeLater(job, lease, fill, value, cause);
     }
     return undefined;
   }
 
-  /** Repeats a Set if it has reached no node. Otherwise the key's callers would wait until the lease expires. */
-  async #storeLater(job: Job<unknown>, lease: Lease, set: driver.SetRequest, cause: unknown): Promise<void> {
-    const bytes = set.value.length + set.key.length;
+  /** Repeats a fill if it has reached no node. Otherwise the key's callers would wait until the lease expires. */
+  async #storeLater(job: Job<unknown>, lease: Lease, fill: Request, value: Buffer | undefined, cause: unknown) {
+    const bytes = (value?.length ?? 0) + job.key.length;
     if (isLost(cause) && this.#unstoredBytes + bytes <= MAX_UNSTORED_BYTES) {
       this.#unstoredBytes += bytes;
-      cause = await this.#repeat(job.key, { set }, Effect.Idempotent);
+      cause = await this.#repeat(job.key, fill, Effect.Idempotent);
       this.#unstoredBytes -= bytes;
     }
     if (!cause) return;
-    if (!set.absent && !isLost(cause)) this.router.uncached.add(job.key, UncachedReason.UNSTORABLE);
+    if (value && !isLost(cause)) this.router.uncached.add(job.key, UncachedReason.UNSTORABLE);
     this.#notCached(job, lease, cause, isTooLarge(cause));
   }
 
@@ -661,7 +760,7 @@ export class Loads {
       const response = await this.#sendRelease(job, lease, report);
       const fallback = verified ? undefined : response?.fallback;
       const read = fallback && leasedRead(fallback.outcome, fallback.value);
-      if (read?.found && (!read.data || values.tryDecode(read.data) !== undefined)) {
+      if (read?.found && (!read.data || (!job.collectionFill && values.tryDecode(read.data) !== undefined))) {
         this.#report("serving a stale value, because its loader failed", error);
         return read;
       }
@@ -698,19 +797,19 @@ export class Loads {
     const result = await this.router.operation(key, { release }, Effect.None).catch((error) => {
       // A node that has missed an answer would serve the old value in the next outage.
       if (release.errorKind === pb.ErrorKind.ANSWER && isOutage(error))
-        void this.#repeat(key, { release }, Effect.None);
+        void this.#repeat(key, operationOf({ release }), Effect.None);
     });
     if (stillLoading) void loading.then(() => this.router.onUnwantedLease(key, lease.token, { waitedMs }));
     return result?.release;
   }
 
   /** Sends an operation with a lease's token again while it meets an outage, and returns its last error. */
-  async #repeat(key: string, operation: driver.KeyOperation, effect: Effect): Promise<unknown> {
+  async #repeat(key: string, request: Request, effect: Effect): Promise<unknown> {
     let error: unknown;
     for (const pauseMs of REPEAT_PAUSES_MS) {
       await new Promise((resolve) => setTimeout(resolve, pauseMs).unref());
       if (this.closed.aborted) return undefined;
-      error = await this.router.operation(key, operation, effect).then(
+      error = await this.router.submit(key, request, effect, {}).then(
         () => undefined,
         (cause) => cause,
       );
@@ -769,7 +868,15 @@ function encode<T>(values: Values<T>, value: T | null | undefined): Loaded {
   }
 }
 
-function mustWait({ found, lease, awaited, failure }: LeasedRead): boolean {
+function operationOf(operation: driver.KeyOperation): Request {
+  return { kind: "operation", operation };
+}
+
+function isOfKind(job: Job<unknown>, loaded: Loaded | undefined): boolean {
+  return loaded?.isCollection === !!job.collectionFill;
+}
+
+export function mustWait({ found, lease, awaited, failure }: LeasedRead): boolean {
   return !(found || lease || awaited) && (failure?.mayWait ?? true);
 }
 
@@ -784,6 +891,7 @@ function waitLeft({ began, waitMs, isImpatient }: Job<unknown>): number {
 
 /** Returns undefined after `maxMs`, or at the end of the job's wait. */
 function waitFor<T>(job: Job<unknown>, promise: Promise<T>, maxMs = Infinity): Promise<T | undefined> {
+  job.query?.onWait(job);
   return abortable(within(promise, Math.min(maxMs, waitLeft(job))), job.scope.signal);
 }
 

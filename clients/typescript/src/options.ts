@@ -16,7 +16,8 @@ export interface ClientOptions {
   /** The memory for calls in progress, by default 256 MiB. Further calls fail with the reason OVERLOADED. */
   maxPendingBytes?: number;
   /**
-   * Gets the errors that reach no caller: a load without the cache, a failed refresh, a replaced or stale value.
+   * Gets the errors that reach no caller: a load without the cache, a failed refresh, a replaced or stale value,
+   * or popped elements that could not be pushed back (ELEMENTS_LOST).
    * It also gets a warning with the reason UNCACHED if the calls of a namespace keep running without the cache, and
    * one with PATTERN_AS_PREFIX if a prefix in these options looks like a pattern.
    * By default, those and one error of each other reason per minute become process warnings.
@@ -136,6 +137,11 @@ export interface LoadOptions extends WriteOptions {
   background?: boolean;
 }
 
+export interface ScanOptions extends CallOptions {
+  /** Reads the values too. */
+  values?: boolean;
+}
+
 export interface LockOptions extends CallOptions {
   /** How long the lock outlives a holder that has died: 100 ms to a day, by default 30 seconds. */
   ttlMs?: number;
@@ -156,6 +162,7 @@ function names<T>(...given: (keyof T & string)[]): readonly string[] {
 }
 
 const WRITE = ["signal", "ttlMs", "staleMs", "tags"] as const;
+const LOAD = [...WRITE, "staleIfErrorMs", "absentTtlMs", "loadTimeoutMs", "waitMs"] as const;
 
 /** The fields of each interface above. Others are refused. */
 export const FIELDS = {
@@ -183,7 +190,9 @@ export const FIELDS = {
   set: names<SetOptions>(...WRITE, "ifAbsent", "ifPresent", "ifVersion"),
   delete: names<DeleteOptions>("signal", "ifVersion"),
   increment: names<IncrementOptions>("signal", "initial", "ttlMs"),
-  load: names<LoadOptions>(...WRITE, "staleIfErrorMs", "absentTtlMs", "loadTimeoutMs", "waitMs", "background"),
+  load: names<LoadOptions>(...LOAD, "background"),
+  loadMany: names<LoadOptions>(...LOAD),
+  scan: names<ScanOptions>("signal", "values"),
   lock: names<LockOptions>("signal", "ttlMs"),
   rateLimit: names<RateLimitOptions>("signal", "limit", "periodMs", "burst", "cost"),
 };

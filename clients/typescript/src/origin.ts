@@ -61,12 +61,15 @@ export function originOf(key: string, topology: Topology | undefined): OriginSet
   return topology?.origins.find((each) => each.namespaces.includes(namespace)) ?? topology?.origins[0];
 }
 
+/** A function that frees a load's permit, or why the load is queued. */
+export type Admission = (() => void) | string;
+
 /** A client's permits for its loads while no node responds. */
 export class OutageOrigins {
   readonly #byName = new Map<string, Origin>();
 
-  /** Gives the key's load a permit by the last topology. Returns a function that frees it, or why it is queued. */
-  admit(key: string, topology: Topology | undefined): (() => void) | string {
+  /** Gives the key's load a permit by the last topology. */
+  admit(key: string, topology: Topology | undefined): Admission {
     const settings = originOf(key, topology);
     if (!topology || !settings?.maxConcurrentLoads) return () => {};
     const origin = this.#byName.get(settings.name) ?? new Origin();

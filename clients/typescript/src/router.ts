@@ -1,24 +1,21 @@
 import { performance } from "node:perf_hooks";
 import { AbandonedWrites } from "./abandoned.js";
 import { backoff, onAbort } from "./abort.js";
-import { Call, Effect, type Invoke, type Request, type Scope } from "./call.js";
+import { Call, Effect, isFill, isStored, type Invoke, type Request, type Scope } from "./call.js";
 import { Cluster, type ClusterSettings } from "./cluster.js";
 import type { Connection, Listener } from "./connection.js";
 import * as errors from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
-import { SetOutcome } from "./generated/cacheservice/v1/cache.js";
 import { NearCache, type NearCacheSettings } from "./near-cache/near-cache.js";
 import { Repeat, Repeats } from "./repeats.js";
 import { namespaceOf } from "./ring.js";
-import { INCONCLUSIVE, isOutage, isTooLarge, RETRYABLE } from "./status.js";
+import { INCONCLUSIVE, isOutage, isTooLarge, overloadPauseMs, RETRYABLE } from "./status.js";
 import { clearInterval, nextTurn, setImmediate, setInterval } from "./timers.js";
 import { UncachedCalls, UncachedReason, type UncachedSettings } from "./uncached.js";
 
 /** The interval at which deadlines are checked while there are calls. It saves a timer for each call. */
 const CHECK_MS = 20;
 const MAX_RETRY_PAUSE_MS = 200;
-/** The pause before a read is repeated, if an overloaded node names none. */
-const RETRY_AFTER_MS = 100;
 /** With less time, a repeated read would expire, and make an overloaded node look unreachable. */
 const MIN_ATTEMPT_MS = 100;
 
@@ -37,6 +34,8 @@ export class Router implements Listener {
   onWrite?: (key: string, effect: Effect) => void;
   readonly #abandoned = new AbandonedWrites();
   readonly #repeats: Repeats;
+  /** The lists whose cancelled pops are being undone. */
+  readonly #heldKeys = new Set<string>();
   /** Calls that wait for a connection, an abandoned write, or their next round. */
   readonly #waiting: Call[] = [];
   /** Set once no node has answered a call in time, and until any node responds. Meanwhile, calls fail at once. */
@@ -98,6 +97,15 @@ export class Router implements Listener {
     return this.submit(key, { kind: "unary", invoke }, effect, scope);
   }
 
+  /** Holds back the key's calls, and invalidations, until the returned function is called. */
+  holdBack(key: string): () => void {
+    this.#heldKeys.add(key);
+    return () => {
+      this.#heldKeys.delete(key);
+      this.#routeWaiting(performance.now());
+    };
+  }
+
   /** Refuses new calls, waits for the others, and closes all connections. Must be called only once. */
   async close(): Promise<void> {
     do {
@@ -129,7 +137,7 @@ export class Router implements Listener {
     // The record of a successful retry stops the earlier attempts. Invalidations leave no record.
     if (call.effect !== Effect.Invalidation) call.lostUntil = 0;
     if (call.isSettled) return this.#scheduleCheck(); // Later writes may be waiting for it.
-    if (call.writesKey && hasStored(call, result)) this.uncached.stored(call.key);
+    if (call.writesKey && isStored(call.request, result)) this.uncached.stored(call.key);
     this.#settle(call);
     call.resolve(result);
   }
@@ -137,11 +145,13 @@ export class Router implements Listener {
   onFailure(call: Call, connection: Connection, error: errors.CacheError): void {
     if (call instanceof Repeat) return call.reject(error);
     if (error.metadata.clock_id) call.isDryRun = false;
-    const isResend = error.metadata.resend || error.metadata.clock_id || error.reason === "ANSWER_TOO_LARGE";
-    if (error.reason === "OVERLOADED" && call.effect === Effect.None && call.request.kind !== "unary") {
-      // The caller of a read would otherwise query the origin.
-      const pauseMs = Number(error.metadata.retry_after_ms) || RETRY_AFTER_MS;
-      const resumesAt = performance.now() + pauseMs * (1 + Math.random() / 2);
+    const isOutOfRoom = error.reason === "ANSWER_TOO_LARGE" && !call.isAlone;
+    const isResend = error.metadata.resend || error.metadata.clock_id || isOutOfRoom;
+    if (call.request.kind === "unary" && call.isInDoubt) return this.#fail(call, error); // Nodes keep no record of it.
+    // The caller of a read would otherwise query the origin. A pop waits until other large ones have arrived.
+    const mayWait = call.effect === Effect.None || error.metadata.resource === "popped elements";
+    if (error.reason === "OVERLOADED" && mayWait && call.request.kind !== "unary") {
+      const resumesAt = performance.now() + overloadPauseMs(error);
       call.pausedUntil = resumesAt < call.deadline - MIN_ATTEMPT_MS ? resumesAt : call.deadline;
     } else if (!isResend) {
       if (!RETRYABLE.has(error.reason) && !(call.isInDoubt && error.reason === "OVERLOADED")) {
@@ -159,7 +169,8 @@ export class Router implements Listener {
   }
 
   isHeldBack(call: Call): boolean {
-    return !call.firstBatch && !call.isRenewal && this.#abandoned.blocks(call);
+    if (call.firstBatch || call.isRenewal) return false;
+    return this.#abandoned.blocks(call) || (this.#heldKeys.size > 0 && this.#touchesHeldKey(call));
   }
 
   onReturned(call: Call): void {
@@ -186,7 +197,7 @@ export class Router implements Listener {
   ): void {
     const { signal, trace, isRenewal, extraMs = 0 } = scope;
     const operation = request.kind === "operation" ? request.operation : undefined;
-    if (effect !== Effect.None && !operation?.set?.leaseToken.length) this.onWrite?.(key, effect);
+    if (effect !== Effect.None && !isFill(request)) this.onWrite?.(key, effect);
     signal?.throwIfAborted();
     const isClosed = operation?.release ? !this.cluster.size : this.#onDrained;
     if (isClosed) throw new errors.UnavailableError("the client is closed");
@@ -211,6 +222,11 @@ export class Router implements Listener {
     // An invalidation is sent at once. If a signal's listener makes it, the signal's other listeners must run first.
     if (effect === Effect.Invalidation) void Promise.resolve().then(() => this.#route(call, performance.now()));
     else this.#route(call, now);
+  }
+
+  /** A pop that has begun may be among those that the key waits for. */
+  #touchesHeldKey({ key, effect, part }: Call): boolean {
+    return effect === Effect.Invalidation || (this.#heldKeys.has(key) && part?.name !== "listPop");
   }
 
   #route(call: Call, now: number): void {
@@ -302,8 +318,4 @@ export class Router implements Listener {
     this.#pendingBytes -= call.bytes;
     if (!this.#pendingBytes) this.#onDrained?.();
   }
-}
-
-function hasStored({ request: { kind } }: Call, result: unknown): boolean {
-  return kind === "set" || (kind === "operation" && (result as driver.KeyResult).set?.outcome === SetOutcome.STORED);
 }

@@ -15,6 +15,9 @@ const CLASSES: Record<number, typeof errors.CacheError> = {
   [Code.DEADLINE_EXCEEDED]: errors.DeadlineExceededError,
 };
 
+/** If an overloaded node names no pause. */
+const RETRY_AFTER_MS = 100;
+
 /** The reasons after which an attempt may have been executed. */
 export const INCONCLUSIVE = new Set(["UNAVAILABLE", "DEADLINE_EXCEEDED", "OUTCOME_UNKNOWN"]);
 /** The reasons of a node that may be cut off from its cluster. */
@@ -40,6 +43,15 @@ export function isOutage(error: unknown): error is errors.CacheError {
 export function isTooLarge(error: unknown): boolean {
   if (!(error instanceof errors.CacheError)) return false;
   return error.metadata.field === "value" || ["RESOURCE_EXHAUSTED", "ENTRY_TOO_LARGE"].includes(error.reason);
+}
+
+export function isCollectionTooLarge(error: unknown): boolean {
+  return error instanceof errors.CacheError && error.reason === "COLLECTION_TOO_LARGE";
+}
+
+/** Returns the pause before an overloaded node is asked again, with jitter. */
+export function overloadPauseMs({ metadata }: errors.CacheError): number {
+  return (Number(metadata.retry_after_ms) || RETRY_AFTER_MS) * (1 + Math.random() / 2);
 }
 
 export function fromStatus({ code, message, details }: Status): errors.CacheError {

@@ -44,6 +44,18 @@ export class Names {
   pattern(prefix: string): Pattern {
     return { prefix: check.text("prefix", prefix), filter: "" };
   }
+
+  scan(prefix: string): ScanNames {
+    return { prefix: prefix === "" ? prefix : check.text("prefix", prefix), key: (key) => key, tag: (tag) => tag };
+  }
+}
+
+/** What to scan, and how the caller names what is found. */
+export interface ScanNames {
+  prefix: string;
+  /** Returns undefined for a key that is not the caller's. */
+  key(stored: string): string | undefined;
+  tag(stored: string): string;
 }
 
 /** Nodes take both parts as one prefix. */
@@ -91,8 +103,7 @@ export class TenantNames extends Names {
 
   /** Like `key`, for one that is known not to be shared. An error calls it `named`. */
   ownKey(key: string, named = key): string {
-    const [mark, colon] = [this.#markFor(named), key.indexOf(":")];
-    return super.key(colon < 0 ? key + mark : `${key.slice(0, colon)}:${mark}${key.slice(colon)}`);
+    return super.key(markedKey(key, this.#markFor(named)));
   }
 
   override tag(tag: string): string {
@@ -116,6 +127,21 @@ export class TenantNames extends Names {
   override pattern(prefix: string): Pattern {
     super.pattern(prefix);
     return prefix.includes(":") || this.isShared(prefix) ? super.pattern(this.key(prefix)) : this.inNamespaces(prefix);
+  }
+
+  /** A prefix without a colon is scanned as it is, and so finds the keys of other tenants too. */
+  override scan(prefix: string): ScanNames {
+    super.scan(prefix);
+    const mark = this.isShared(prefix) ? "" : this.#markFor(prefix);
+    return {
+      prefix: prefix.includes(":") ? this.key(prefix) : prefix,
+      key: (stored) => {
+        const key = callerKey(stored);
+        const isOwn = mark ? key !== stored && markedKey(key, mark) === stored : key === stored;
+        return isOwn && key.startsWith(prefix) ? key : undefined;
+      },
+      tag: (stored) => (mark && stored.endsWith(mark) ? stored.slice(0, -mark.length) : stored),
+    };
   }
 
   /** Returns the pattern for the tenant's keys that begin with a prefix without a colon, which may be empty. */
@@ -157,6 +183,11 @@ function markOf(tenant: Tenant): string {
   }
   const encoded = encodeURIComponent(check.text("tenant", `${tenant}`, MAX_TENANT_BYTES));
   return MARK + encoded.replace(/[!'()*]/g, (each) => `%${each.charCodeAt(0).toString(16).toUpperCase()}`);
+}
+
+function markedKey(key: string, mark: string): string {
+  const colon = key.indexOf(":");
+  return colon < 0 ? key + mark : `${key.slice(0, colon)}:${mark}${key.slice(colon)}`;
 }
 
 /** Returns a stored key as its caller has named it. */

@@ -5,7 +5,7 @@ import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { Metadata, status } from "@grpc/grpc-js";
 import { Attempt } from "../src/generated/cacheservice/v1/cache.js";
-import { CacheError, Client, protobuf, type ClientOptions, type Lock } from "../src/index.js";
+import { CacheError, Client, protobuf, type ClientOptions, type Lock, type Subscription } from "../src/index.js";
 
 type Message = Record<string, any>;
 
@@ -14,6 +14,7 @@ let waitMs: number | undefined;
 /** The tenant of each request, which its loader may change. */
 const caller = new AsyncLocalStorage<{ tenant?: string }>();
 const locks = new Map<string, Lock>();
+const subscriptions = new Map<number, Subscription<unknown>>();
 const running = new Map<number, AbortController>();
 const loaders = new Map<number, (reply: Message) => void>();
 
@@ -43,8 +44,8 @@ function predicate({ outage_text: outage, answer_text: answer }: Message): Clien
     outage && `${error}`.includes(outage) ? true : answer && `${error}`.includes(answer) ? false : undefined;
 }
 
-async function load(id: number, signal: AbortSignal, recentlyChanged: boolean): Promise<unknown> {
-  write({ id, event: "load", recently_changed: recentlyChanged });
+async function load(id: number, signal: AbortSignal, recentlyChanged: boolean, keys?: string[]): Promise<any> {
+  write({ id, event: "load", recently_changed: recentlyChanged, keys });
   signal.addEventListener("abort", () => write({ id, event: "stop" }));
   const reply = await new Promise<Message>((resolve) => loaders.set(id, resolve));
   loaders.delete(id);
@@ -65,7 +66,49 @@ async function finishLoad(reply: Message, signal: AbortSignal): Promise<unknown>
   return cache.getOrLoad(nested, (stop, context) => load(reply.id, stop, context.recentlyChanged), { signal });
 }
 
+/** For each method of a collection that has any, the arguments before its options. */
+const POSITIONAL: Record<string, string[]> = {
+  set: ["fields"],
+  get: ["name"],
+  get_many: ["names"],
+  push: ["elements"],
+  add: ["members", "scores"],
+  remove: ["names", "members"],
+  incr: ["name", "member", "delta"],
+  contains: ["member"],
+  contains_many: ["members"],
+  random: ["count"],
+  union: ["keys"],
+  intersection: ["keys"],
+  remove_ranks: ["first", "count"],
+  entries: ["prefix"],
+  scores: ["members"],
+  rank: ["member"],
+};
+
+function camelCase(name: string): string {
+  return name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase());
+}
+
+async function onCollection({ id, op, key, tenant: _, timeout_ms, ...given }: Message, signal: AbortSignal) {
+  const [kind, method] = op.split(".");
+  const handle = cache[camelCase(kind) as "hash"](key) as Message;
+  for (const name of op === "hash.incr" ? ["if_version", "delta", "initial"] : ["if_version"]) {
+    if (name in given) given[name] = BigInt(given[name]);
+  }
+  if (timeout_ms) given.wait_ms = timeout_ms;
+  const named = (POSITIONAL[method] ?? []).filter((name) => name in given);
+  const first = named.map((name) => given[name]);
+  if (method === "get_or_load") first.push((stop: AbortSignal, it: Message) => load(id, stop, it.recentlyChanged));
+  const others = Object.entries(given).filter(([name]) => !named.includes(name));
+  const options = { signal, ...Object.fromEntries(others.map(([name, value]) => [camelCase(name), value])) };
+  const result = await handle[method === "incr" ? "increment" : camelCase(method)](...first, options);
+  if (method === "iterate") return Array.fromAsync(result);
+  return result instanceof Map ? Object.fromEntries(result) : result instanceof Set ? [...result] : result;
+}
+
 async function execute(request: Message, signal: AbortSignal): Promise<unknown> {
+  if (request.op.includes(".")) return onCollection(request, signal);
   const { key } = request;
   const given = {
     signal: request.deadline_ms ? AbortSignal.timeout(request.deadline_ms) : signal,
@@ -151,6 +194,24 @@ async function execute(request: Message, signal: AbortSignal): Promise<unknown> 
       options.waitMs = request.wait_ms ?? waitMs;
       if (request.deaf) return cache.getOrLoad(key, () => load(request.id, AbortSignal.any([]), false), options);
       return cache.getOrLoad(key, (stop, { recentlyChanged }) => load(request.id, stop, recentlyChanged), options);
+    case "get_or_load_many": {
+      const loader = (keys: string[], stop: AbortSignal, it: Message) =>
+        load(request.id, stop, it.recentlyChanged, keys);
+      return Object.fromEntries(await cache.getOrLoadMany(request.keys, loader, { ...options, waitMs }));
+    }
+    case "scan":
+      return Array.fromAsync(cache.scan(request.prefix, { values: request.values, signal }), (entry) => {
+        const { value = null, ttlMs, collection = "" } = entry;
+        return { ...entry, value, expires: ttlMs !== null, collection };
+      });
+    case "publish":
+      return cache.publish(request.topic, request.value, options);
+    case "subscribe":
+      return void subscriptions.set(request.id, await cache.subscribe(request.topic, options));
+    case "receive":
+      return subscriptions.get(request.subscription)!.receive(options);
+    case "unsubscribe":
+      return subscriptions.get(request.subscription)!.close();
     case "loaded":
       return loaders.get(request.call)?.(request);
     case "cancel":

@@ -65,6 +65,10 @@ export class NearCache implements Holder {
     if (!this.#prefixes.includes(prefix)) this.#prefixes.push(prefix);
   }
 
+  covers(key: string): boolean {
+    return this.#isOn && (this.isAskedFor(key) || this.cluster.isExact(key));
+  }
+
   isAskedFor(key: string): boolean {
     if (!this.#prefixes.length) return false;
     const named = callerKey(key);
@@ -78,7 +82,7 @@ export class NearCache implements Holder {
    */
   read(key: string, mayLoad: boolean, signal?: AbortSignal): Copy | Promise<Copy | undefined> | undefined {
     const copy = this.copies.find(key);
-    if (!copy && !(this.#isOn && (this.isAskedFor(key) || this.cluster.isExact(key)))) return undefined;
+    if (!copy && !this.covers(key)) return undefined;
     if (signal?.aborted || (mayLoad && copy?.use.missing)) return undefined;
     const now = this.clocks.now();
     let wait;
