@@ -1,8 +1,10 @@
 package cacheservice;
 
+import static cacheservice.v1.GetOutcome.GET_OUTCOME_HIT;
 import static cacheservice.v1.GetOutcome.GET_OUTCOME_MISS;
 
 import cacheservice.Operation.Form;
+import cacheservice.driver.v1.CollectionOperation;
 import cacheservice.driver.v1.FlatKind;
 import cacheservice.driver.v1.FlatRequest;
 import cacheservice.driver.v1.FlatResponse;
@@ -10,6 +12,8 @@ import cacheservice.driver.v1.GetResponse;
 import cacheservice.driver.v1.KeyResult;
 import cacheservice.driver.v1.SetResponse;
 import cacheservice.v1.DeleteResponse;
+import cacheservice.v1.HashField;
+import cacheservice.v1.HashSetRequest;
 import cacheservice.v1.IncrementResponse;
 import cacheservice.v1.TouchResponse;
 import com.google.protobuf.ByteString;
@@ -56,6 +60,9 @@ final class Flat {
           flat.setFirst(increment.getDelta())
               .setSecond(increment.getInitial())
               .setTtlMs(ms(increment.getTtlSeconds()));
+      case FLAT_KIND_HASH_GET ->
+          flat.setValue(message.getCollection().getHashGet().getNamesBytes(0));
+      case FLAT_KIND_HASH_SET -> withFields(flat, message.getCollection().getHashSet());
       case FLAT_KIND_KEY_RPC -> wrapping(flat, message, message.getOperationCase().getNumber());
       case FLAT_KIND_COLLECTION_RPC ->
           wrapping(
@@ -79,10 +86,37 @@ final class Flat {
           switch (operation.message().getOperationCase()) {
             case TOUCH -> FlatKind.FLAT_KIND_TOUCH;
             case INCREMENT -> FlatKind.FLAT_KIND_INCREMENT;
-            case COLLECTION -> FlatKind.FLAT_KIND_COLLECTION_RPC;
+            case COLLECTION -> kindOf(operation.message().getCollection());
             default -> FlatKind.FLAT_KIND_KEY_RPC;
           };
     };
+  }
+
+  /** The read of a single field gives neither the hash's size nor its version. */
+  private static FlatKind kindOf(CollectionOperation operation) {
+    if (operation.getHashGet().getNamesCount() == 1 && !operation.getHashGet().getInLoader()) {
+      return FlatKind.FLAT_KIND_HASH_GET;
+    }
+    var set = operation.getHashSet();
+    boolean isPlain =
+        set.getFieldsCount() > 0
+            && set.getFields(0).getTtlSeconds() == 0
+            && (!set.hasOptions()
+                || set.getOptions().toBuilder()
+                        .clearTtlSeconds()
+                        .clearRenews()
+                        .build()
+                        .getSerializedSize()
+                    == 0);
+    return isPlain ? FlatKind.FLAT_KIND_HASH_SET : FlatKind.FLAT_KIND_COLLECTION_RPC;
+  }
+
+  private static FlatRequest.Builder withFields(FlatRequest.Builder flat, HashSetRequest set) {
+    return flat.setValue(
+            HashSetRequest.newBuilder().addAllFields(set.getFieldsList()).build().toByteString())
+        .setSecond(set.getIfAbsent() ? 1 : 0)
+        .setTtlMs(ms(set.getOptions().getTtlSeconds()))
+        .setThird(set.getOptions().getRenews() ? 1 : 0);
   }
 
   static KeyResult result(Operation operation, FlatResponse flat)
@@ -102,6 +136,22 @@ final class Flat {
           result.setTouch(TouchResponse.newBuilder().setOutcomeValue(flat.getOutcome()));
       case FLAT_KIND_INCREMENT ->
           result.setIncrement(IncrementResponse.newBuilder().setValue(flat.getFirst()));
+      case FLAT_KIND_HASH_GET -> {
+        var found = result.getCollectionBuilder().getHashGetBuilder();
+        var name = message.getCollection().getHashGet().getNames(0);
+        if (flat.getOutcome() == GET_OUTCOME_HIT.getNumber()) {
+          found.addFields(HashField.newBuilder().setName(name).setValue(flat.getValue()));
+        }
+      }
+      case FLAT_KIND_HASH_SET ->
+          result
+              .getCollectionBuilder()
+              .getHashSetBuilder()
+              .setAdded((int) flat.getThird())
+              .getStateBuilder()
+              .setOutcomeValue(flat.getOutcome())
+              .setVersion(flat.getVersion())
+              .setSize((int) flat.getSecond());
       case FLAT_KIND_KEY_RPC -> unwrap(flat, result, message.getOperationCase().getNumber());
       default ->
           unwrap(

@@ -149,7 +149,8 @@ public final class Hash<T> extends CacheCollection<Hash<T>, Map.Entry<String, T>
 
   @Override
   public int size() {
-    return fields(view.scope(), "size", List.of("size")).getSize(); // Any name spares the fields.
+    // Any names spare the fields, but the response for a single one has no size.
+    return fields(view.scope(), "size", List.of("size", "length")).getSize();
   }
 
   @Override

@@ -12,6 +12,7 @@ import cacheservice.driver.v1.KeyResult;
 import cacheservice.near.Holder;
 import cacheservice.v1.ClusterServiceGrpc;
 import cacheservice.v1.DescribeRequest;
+import cacheservice.v1.Topology;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
@@ -93,9 +94,7 @@ final class Nodes {
     Collections.shuffle(routes);
     seeds = List.copyOf(routes);
     holder = new Holder(options.nearCache, this::primaryOf, executor, timer);
-    router =
-        new PrimaryRouter(
-            new Seeds(), builder, topology -> holder.follow(topology.getNearCacheKeys()));
+    router = new PrimaryRouter(new Seeds(), builder, this::follow);
   }
 
   private Function<String, ManagedChannelBuilder<?>> channelBuilder(CacheClient.Builder options) {
@@ -120,6 +119,11 @@ final class Nodes {
 
   static Metadata.Key<String> header(String name) {
     return Metadata.Key.of(name, Metadata.ASCII_STRING_MARSHALLER);
+  }
+
+  private void follow(Topology topology) {
+    holder.follow(topology.getNearCacheKeys());
+    seeds.forEach(Route::retireOldStream);
   }
 
   private Holder.Node primaryOf(String key) {

@@ -68,6 +68,14 @@ class Route implements Holder.Node {
     }
   }
 
+  /** Otherwise a stream that is no longer used would stay open, and count as a loading client. */
+  void retireOldStream() {
+    var current = exchange;
+    if (current != null && current.isSpent(System.nanoTime())) {
+      current.retire();
+    }
+  }
+
   void shutdown() {
     channel.shutdown();
     var current = exchange;

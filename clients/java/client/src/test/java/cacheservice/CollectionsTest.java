@@ -17,6 +17,7 @@ import cacheservice.testing.LocalNode;
 import java.io.IOException;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
@@ -77,6 +78,13 @@ class CollectionsTest {
   }
 
   @Test
+  void emptyFieldIsNoMissingOne() {
+    var hash = cache.hash(key, TEXT);
+    assertEquals(1, hash.set("empty", "").added());
+    assertEquals(Arrays.asList("", null), Arrays.asList(hash.get("empty"), hash.get("other")));
+  }
+
+  @Test
   void popHandsOverWhatItCannotDecode() {
     cache.list(key, ValueCodec.bytes()).push(new byte[] {-1});
     var error = assertThrows(UndecodableValue.class, cache.list(key, TEXT)::pop);
@@ -107,7 +115,7 @@ class CollectionsTest {
   @Test
   void lostLockTellsItsHolder() {
     var isLost = new CompletableFuture<Void>();
-    var lock = cache.lock(key, Duration.ofSeconds(3)).onLost(() -> isLost.complete(null));
+    final var lock = cache.lock(key, Duration.ofSeconds(3)).onLost(() -> isLost.complete(null));
     assertEquals(Optional.empty(), cache.tryLock(key, HOUR, Duration.ofMillis(20)));
     cache.delete(key);
     isLost.join();
