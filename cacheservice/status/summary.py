@@ -1,4 +1,9 @@
-"""Sums up the status of a cluster in a few sentences: the page's banner, and `summary` of `status --json`."""
+"""Sums up the status of a cluster in a few sentences: the page's banner, and `summary` of `status --json`.
+
+`status --json` has these sentences in `summary`. The page's banner is yellow if a stopped node leaves fewer
+than three, and for any other warning, unless the cluster merely has two nodes. A node that has died is no
+longer missed once another has taken its place.
+"""
 
 from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass
@@ -85,7 +90,7 @@ def _served(status: ClusterStatus) -> str:
     """Names kinds of keys only if they fare differently."""
     causes = {each.cause for each in status.warnings}
     if status.is_served and _NO_LOCKS in causes:
-        return "Cached keys are served"
+        return "Evictable keys are served"
     if status.is_served and not causes.isdisjoint(_REFUSALS):
         return "Other requests are served"
     if len(status.verdicts) == 1:

@@ -154,7 +154,7 @@ def _partial_outage(facts: Facts, guarantee: Guarantee, placed: Placement) -> Pr
         return Problem(
             Cause.NO_MAJORITY,
             f"exactly half of the nodes serve only reads and plain writes: {_away(facts, absent)}",
-            f"wait: {format_names(current.members)} will serve all cached keys, but no locks, {_when(facts)}",
+            f"wait: {format_names(current.members)} will serve evictable keys, but no locks, {_when(facts)}",
             facts.unreachable & absent,
         )
     if guarantee is Guarantee.VOLATILE:
@@ -187,7 +187,7 @@ def _noeviction_outage(facts: Facts) -> Problem | None:
         return None
     keys = f"noeviction keys of {namespaces_text(names)}"
     if not awaited:
-        reason = f"{keys} have lost their up-to-date holders, and the remaining copies are being merged"
+        reason = f"{keys} have lost their up-to-date owners, and the remaining copies are being merged"
         return Problem(Cause.MISSING_DATA, reason, "wait: these entries are the first in the handoff")
     doubt = "may have been written elsewhere" if current.ahead else "have no up-to-date copy in reach"
     left = max(facts.noeviction_left_seconds.get(each, NOEVICTION_WAIT_MS // 1_000) for each in awaited)

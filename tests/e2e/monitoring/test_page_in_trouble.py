@@ -81,7 +81,7 @@ async def pause_the_majority(page: Page, cluster: ProcessCluster) -> None:
     assert await page.evaluate("String(getSelection())") == selected
     await assert_fits(page, "paused")
     async with Client(cluster["n1"].address, routing="proxy") as cache, asyncio.timeout(SLOW_MS / 1_000):
-        while "Cached keys are served" not in await banner.inner_text():
+        while "Evictable keys are served" not in await banner.inner_text():
             with suppress(CacheServiceError):
                 await cache.set("user:1", b"v")
     await expect(banner).to_contain_text("n2, n5 are down.")
