@@ -1,4 +1,7 @@
-"""Decides which files of a data folder a node may read, and which it may delete."""
+"""Decides which files of a data folder a node may read, and which it may delete.
+
+A receipt shows that the node has written a file itself. A node deletes no other.
+"""
 
 import json
 import logging

@@ -2,6 +2,14 @@
 
 Every method is registered as taking a stream of raw bytes. So the caller is checked before a request is read,
 and requests pass the same bounded parser as in the builtin server.
+
+Besides what docs/design/transports.md lists, it differs from the builtin server in these ways:
+
+- It reports refused TLS handshakes only in its own log (GRPC_VERBOSITY), and may refuse an expired
+  certificate at each call instead.
+- It may close a frozen client's connection after a minute, and takes a connection for closed only once its
+  socket is.
+- It also accepts IPv6 connections at 0.0.0.0.
 """
 
 import asyncio

@@ -6,6 +6,25 @@
 
 Equal values have the same fingerprint in every process. An entry carries that of the call which has made it,
 and serves no other (values/fingerprinted.py). Taking one runs no query.
+
+What counts of an enclosed value:
+
+- A string, number, date, UUID, enum or None: its type and value.
+- A dataclass, tuple, frozenset or another function: the values in it, by these rules.
+- A model instance of Django or SQLAlchemy: its class and primary key.
+- A request, a class-based view, an instance without a primary key, or a `request.user` that is not loaded
+  yet: the call always runs without the cache.
+- A list, a dict, a connection, a Pydantic model or any other object: nothing.
+- A number that the function counts up or down by 1: nothing. If it changes another of these values, its
+  result is not stored.
+
+The variables of its other decorators count too, unless they stand above a `def` at the top level of a module
+or of its classes. While its loads are paused, its error also reaches only calls with equal values.
+
+`invalidate` deletes the entry whoever has made it, and Python's `get` returns its value. Clients in other
+languages take it for undecodable. Such a function replaces an entry that was made with another `ignore`, or
+has no fingerprint, as from `set`, `warm` or `write_behind`. Its None is cached for one second if it has
+neither `ttl` nor `absent_ttl`.
 """
 
 import dis

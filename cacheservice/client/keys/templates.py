@@ -3,6 +3,9 @@
 With `user:{name}` and `user:{name}:email`, the name `ada:email` spells the key of Ada's address. That key
 belongs to the template with more literal text, and a call of the other runs without the cache.
 clients/conformance/PROTOCOL.md has the rule for all languages.
+
+A process knows only its own templates. In Go and Java, a load gets only the key's text, so once two templates
+have produced one key, the process loads that key without the cache for both.
 """
 
 import logging

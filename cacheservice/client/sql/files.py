@@ -1,6 +1,9 @@
 """Lets DuckDB infer the types of CSV and JSON files from all their rows.
 
 By default it takes the first 20,480, and rounds a later 19.99 if those had only integers.
+
+That takes further passes, so for a quick look at a large file, give `read_csv` a `sample_size`. `query` and
+`query_table` take the types from the first rows.
 """
 
 import re

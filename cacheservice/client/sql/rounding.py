@@ -5,6 +5,9 @@ cast shows in the statement's plan, as one that the statement does not spell out
 
 DuckDB serializes no plan that reads a stream or a file, so empty tables stand in for them. Where that fails,
 as within a macro, only EXPLAIN is left, which has no types: then every such cast is refused.
+
+That is so for a file behind a macro, `query_table` or a view in another schema. The remedy is to copy its
+rows first, with CREATE TABLE.
 """
 
 import json

@@ -2,6 +2,13 @@
 
 `on_commit` cannot serve: it reports no rollback, forgets the deletions of a savepoint, runs after the
 application's earlier hooks, and fails without autocommit. So a connection's own methods are wrapped.
+
+A plain client's loader belongs to the transaction if it runs a query or is given model instances. If the
+settings name no isolation level, each process asks the server once (server_default.py).
+
+The repeated invalidation of a prefix scans the namespace, and so delays the request, if a node has joined or
+left in the last ten seconds, if the transaction has taken a minute, or if a node loads thousands of values a
+second.
 """
 
 import re

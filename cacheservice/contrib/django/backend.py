@@ -99,6 +99,19 @@ class CacheServiceCache(BaseCache):
     savepoint is rolled back, if transactions on two databases have written, or beyond 64 MiB in one
     transaction. In a journaled, strict or noeviction namespace, the commit stores it whatever the key has.
     Where a failed write raises, so can the end of `atomic`, although the database has committed.
+
+    In a transaction that has written, a `set` fills the miss of an earlier `get` if no write came between,
+    and the transaction has not deleted the key. The commit stores it, unless another request has stored or
+    deleted the key meanwhile.
+
+    An entry that cannot be read, as after a change of SECRET_KEY, is also missing for `in`, `touch`, `incr`
+    and `ttl`, and `add` replaces it. Deletions count it because a process with the other key can still read
+    it.
+
+    With tenants, the cache middleware, `cache_page` and the template tag store their result for the tenant
+    for which they have looked it up, and store nothing if there was none. Your own `set` is for the tenant
+    that is current when you call it. `has_key`, `delete` and `delete_many` find locks with any tenant or
+    none, but patterns and `clear` do not. A failed deletion therefore takes two places in the queue.
     """
 
     def __init__(self, location: str | Sequence[str], params: dict[str, Any]) -> None:

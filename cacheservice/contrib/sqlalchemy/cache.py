@@ -40,6 +40,9 @@ class SessionCache:
     """Invalidates after a session's transaction, and caches functions that use their caller's session.
 
     A SyncClient goes with Session, and a Client with AsyncSession.
+
+    A process learns a function's tables from its queries, so a session with changes runs the function once
+    even on a hit. Tables behind a view are not learned.
     """
 
     def __init__(self, cache: Client[Any] | SyncClient[Any]) -> None:

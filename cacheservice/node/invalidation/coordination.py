@@ -15,6 +15,10 @@ The exceptions:
 - A node whose journal has failed still removes the entries from memory. The invalidation fails only if that
   disk may have covered entries, and the node is not excluded. For a prefix, the namespaces decide. For a tag,
   its part before the first colon does: `product:7` needs no disk if journaled entries only have `user:1`.
+
+A node that fails during an invalidation may be the only one that has its range tombstone. This is the atomic
+commit problem (Skeen, 1981), and solving it on the nodes would cost every invalidation a disk write on every
+node. So clients repeat it. The repeat has the higher version, and leaves the first nothing to remove.
 """
 
 import asyncio

@@ -5,6 +5,10 @@ of the time before it took a key over, and so counts that as a change.
 
 An unchanged key may be taken for a changed one, which costs a load. With the most slots, that happens to
 0.1 % of the fills whose age spans 10,000 changes on their node, and to a third if it spans 100,000.
+
+The times are kept by hash, in up to 3 MiB, and a changed key is never accepted. At READ COMMITTED a client
+states an age of zero, because a key that changes often would otherwise hardly be shared. A client that is
+suspended underestimates its age.
 """
 
 from collections.abc import Callable, Sequence

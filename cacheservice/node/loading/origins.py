@@ -5,6 +5,14 @@ of the limit, under the rule in cacheservice/origin.py.
 
 Clients share this node's permits as nodes share the lender's: a free one is for the waiting client that holds
 the fewest. A client is a number, from `Get.lease`.
+
+Among equals, it is for the caller that has asked last, since that one still has time for a load. A caller
+that holds a thread does not join a queue that is backed up, or the web server would have no thread left for
+hits. A nested load shares the permit of an enclosing load of the same origin, since the two could otherwise
+deadlock.
+
+A queue is backed up when it has been long for half a second, unless that is due to another client with over
+half of the permits.
 """
 
 from collections.abc import Callable, Iterable

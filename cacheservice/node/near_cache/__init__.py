@@ -17,4 +17,7 @@ if its namespace has `near_cache = true`. clients/conformance/PROTOCOL.md has th
    That follows a new term, and an invalidation that is confirmed before its sweep has ended.
 
 A wait is shorter than `MIN_FAILURE_WAIT_MS`, so that it cannot get this node excluded.
+
+A copy lives no longer than its entry, and stale values get none. A client whose copies are dropped before
+they were used asks for few.
 """

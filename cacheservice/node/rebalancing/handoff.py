@@ -23,6 +23,8 @@ There is no final comparison of all keys, so a receiver must never confirm an en
 A partial handoff (succession/delayed_rebalancing.py) sends only retained entries. It verifies and drops only
 those, and the missed keys, so it walks no partition without retained entries. Only if replicas lack other
 entries does a node that restarts gracefully also send these *sole copies*, for as long as it has time.
+
+An earlier copy is kept only if the primary has the same version, since the value may have been deleted.
 """
 
 import asyncio

@@ -32,6 +32,13 @@ counters and locks that it has begun anew.
 
 A node that was given up offers its entries in the same way, whether it has served meanwhile or not.
 They count if the others have not written the keys since; see returning/given_up.py.
+
+The side with the most recent majority wins, unless all its nodes have crashed. Of two minorities, the larger
+wins. The loser also repeats its invalidations.
+
+A minority's list of written keys is incomplete beyond some 130,000 keys for each node, if the side has lost a
+node, or if one of its invalidations is over ten minutes old. The merge then starts a gradual flush. A side
+that has stopped gracefully has its list in its final snapshots, and merges in the same way.
 """
 
 import logging

@@ -2,6 +2,9 @@
 
 A replica that is late is never skipped. It is reported to `Agreement`, and the write waits until the replica
 responds or a new term excludes it. So a primary that was itself excluded cannot acknowledge anything.
+
+Within a term, no later write of a key overtakes one whose result is recorded, such as an increment or a pop,
+so that a new primary can answer its retries; see ordering/record_order.py.
 """
 
 import asyncio

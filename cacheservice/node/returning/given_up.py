@@ -26,6 +26,21 @@ The rules:
 6. A list that grows too large folds whole namespaces (fingerprints.py). A primary then takes only the entries
    that it has held in every term since, and of which it has seen no write (witness.py). That is so for all
    keys after a single unfinished drain.
+
+The list has at most 65,536 fingerprints, or fewer on a small node. An incomplete one costs entries, and
+brings no old value back. The absent node's entries are lost if
+
+- it returns over ten minutes after it has left, has crashed, or has a clock that is off by more than some
+  seconds;
+- another node is lost, restarts or joins as well, and more of its keys are written than the list holds. That
+  can cost the entries of the namespaces with the most written keys, or all if the writes came before a second
+  node was lost. Without such an event, the others list the further keys in a 64th of `max_memory`, and lose
+  about one entry in a million after a million keys for each GiB;
+- a further node leaves just after they have returned, before they have been handed off;
+- their namespace is scanned to the end, other than by a backup. A prefix without a colon counts for all
+  namespaces; or
+- the list is incomplete: as many machines as a key has copies have failed together, the others had to forget
+  an invalidation, or another region has lost changes.
 """
 
 from collections.abc import Collection, Iterable, Mapping

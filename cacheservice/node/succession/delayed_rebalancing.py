@@ -26,6 +26,10 @@ For example, n1 and n2 own a key, and n1 restarts:
 Term 10 names the new process, so an older copy of the volume, or a second use of it, causes a full handoff. A
 temporary replica lacks the unchanged entries, so it becomes the primary only when all up-to-date owners are
 lost.
+
+The delay ends if the keys written meanwhile take over an eighth of `max_memory`. A node receives all its
+entries anew if it returns without its snapshot, with a wrong clock, or with settings that place or retain
+keys differently.
 """
 
 from collections.abc import Collection, Mapping

@@ -29,6 +29,14 @@ For example, n1 and n2 own a queue:
     9     n1, n3               n1 is back without entries. The queue is refused, and so are cached keys of n2
     10    n1, n3               n2 is given up. Its cached keys miss, and the queue splits off
     11    n1, n2, n3  n2       n2 wakes, and hands the queue over
+
+The limits:
+
+- An owner that had missed writes counts only while the others can list them: some 200,000 keys on each node,
+  and not after two of these nodes are lost.
+- An owner that misses more invalidations than the others can remember drops the entries that these may have
+  covered; see tombstones/tombstones.py.
+- After a fault, a command on both these keys and evictable ones may be refused until the handoff has ended.
 """
 
 from collections.abc import Collection, Mapping

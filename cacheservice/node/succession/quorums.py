@@ -6,6 +6,9 @@ A voter is identified by its node id and its data folder. A node that stops in o
 another is out already. An absent voter is *silent* unless its port is closed and its lifeline has ended.
 These signs arrive in any order, so after a connection has broken, nodes keep looking for them for 250 ms
 before they take themselves for one half of a partition.
+
+A *lifeline* is an idle connection, which the kernel closes cleanly when the process ends, as a firewall does
+not. For nodes that start without their seeds, see agreement/joining.py.
 """
 
 from collections.abc import Callable, Mapping

@@ -1,4 +1,12 @@
-"""Finds the patterns of tenants (`key_filters.of_tenant`) that cover a key, however many there are."""
+"""Finds the patterns of tenants (`key_filters.of_tenant`) that cover a key, however many there are.
+
+A tenant's removal is a prefix with a filter. With this index, past removals cost a write one look-up in all.
+Removals that come together share one sweep, which searches two bytes for each key (store/tenant_column.py)
+and reads no other keys.
+
+A `Watch` reports each removal as an invalidation of all keys. Near caches drop only that tenant's copies,
+except in the client that has called.
+"""
 
 from typing import Generic, TypeVar
 

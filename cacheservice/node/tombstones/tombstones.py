@@ -11,6 +11,10 @@ node is *in doubt*:
 - A tag casts doubt only on the entries that have it, by a fingerprint. Beyond 100,000 tags a second, all tags
   are in doubt.
 - A prefix that covers no journaled, strict or noeviction namespace casts no doubt on their entries.
+
+After a range tombstone was dropped, older loads store nothing, and entries in doubt are not accepted. A
+returning node that has missed it compares its entries with those of the up-to-date owners, and drops the
+evictable ones that have no such owner.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Connections to other nodes, by address: channels for single calls, and streams for batches."""
+"""Connections to other nodes, by address: channels for single calls, and streams for batches.
+
+A node has up to 14 connections for each other member.
+"""
 
 import asyncio
 import random

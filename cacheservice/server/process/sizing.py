@@ -1,4 +1,9 @@
-"""Divides memory_limit among entries, buffers, connections and the program (docs/operations/memory.md)."""
+"""Divides memory_limit among entries, buffers, connections and the program (docs/operations/memory.md).
+
+Where `max_memory` is set by hand, 64 MiB are for the program. If it is larger at its start, as an interpreted
+node is, that size plus 8 MiB counts instead. Below 512 MiB, also add twice the size of the largest request if
+that exceeds an eighth of the buffers.
+"""
 
 import asyncio
 import sys

@@ -1,4 +1,8 @@
-"""Admission control: refuses calls for another cluster, and limits the client requests in flight."""
+"""Admission control: refuses calls for another cluster, and limits the client requests in flight.
+
+An overloaded node refuses a call that would begin too late for its deadline. Other nodes and health checks go
+first, so that the node is not declared dead.
+"""
 
 from typing import Any, Final
 from urllib.parse import quote

@@ -32,6 +32,15 @@ A placeholder has one of these formats:
 - `{created:text}`: any type, as PostgreSQL prints it in UTC, also with MySQL.
 
 MySQL's `JSON`, `SET`, `TIME`, `FLOAT` and `DOUBLE` cannot be placeholders.
+
+`--check` names the columns whose collation ignores case. Use `{email:lower}` for those, and lower the
+argument. The check also fails for `page:*`, `${id}` or `%s`, which are fixed text in templates and prefixes.
+A running follower only warns of them.
+
+The follower and `--check` report a schema that has the table, and is neither followed nor excluded. When a
+followed schema is created, renamed or dropped, its tenant's entries of that table are flushed, which is
+logged but not counted. After a gap, or when many schemas are migrated at once, the table is flushed for all
+tenants.
 """
 
 import re

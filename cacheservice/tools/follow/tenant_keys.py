@@ -7,6 +7,9 @@ A tenant that differs from a followed one only in case or punctuation is always 
 
 Each sample continues where the last has ended, except after a finding: that page is read again until the
 finding is gone.
+
+The follower samples a bounded number of keys every five seconds, so rare ones in a large cache take longer to
+find. Without the right to read a namespace, it takes no samples there.
 """
 
 import asyncio

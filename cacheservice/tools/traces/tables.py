@@ -1,4 +1,8 @@
-"""Reads the access logs that are tables, as programs, databases and spreadsheets save them."""
+"""Reads the access logs that are tables, as programs, databases and spreadsheets save them.
+
+A header may stand below a title. Without a header, the user is warned if the keys look like times or whole
+lines. A line such as `user:1,120` may be one key, so `warm` can ask for the header or `--format`.
+"""
 
 import csv
 import re
