@@ -52,6 +52,7 @@ nav:
       - Overview: index.md
       - getting-started.md
       - Consistency guarantees: consistency.md
+      - glossary.md
       - repository/CHANGELOG.md
       - repository/CONTRIBUTING.md
       - Reporting vulnerabilities: repository/SECURITY.md

@@ -30,9 +30,9 @@ TYPE_NAMES: Final = {
     "set": "set",
 }
 """Redis's name for each `Keyspace.kind`."""
-NOT_ATOMIC: Final = "Atomic only for keys with one hash tag, or colocated ones."
+NOT_ATOMIC: Final = "Atomic only with one hash tag."
 _IN_STEPS: Final = f"{NOT_ATOMIC} Otherwise tagged entries and strict keys are refused."
-ONE_TAG: Final = "The keys must have one hash tag, or be colocated."
+ONE_TAG: Final = "Needs one hash tag."
 RESTORING: Final = "LOADING keys cannot be listed while a node reads its snapshot; try again later"
 NO_SUCH_KEY: Final = "ERR no such key"
 BUSY_KEY: Final = "BUSYKEY Target key name already exists."

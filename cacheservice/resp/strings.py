@@ -21,8 +21,8 @@ from cacheservice.resp.table import (
     wrong_arity,
 )
 
-DECIMAL: Final = "Adds in decimal: 1000.1 does not become 1000.09999999999999998. No hexadecimal numbers."
-_NEW: Final = "Unknown while a node of the previous release is a member."
+DECIMAL: Final = "Adds in decimal, without binary rounding. No hexadecimal numbers."
+_NEW: Final = "Unknown while a node of 0.2.0 is a member."
 TIMES: Final = [b"ex", b"px", b"exat", b"pxat"]
 GETEX_OPTIONS: Final = dict.fromkeys([*TIMES, b"persist"], "expiry")
 COMPARISONS: Final = (b"ifeq", b"ifne", b"ifdeq", b"ifdne")
