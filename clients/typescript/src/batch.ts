@@ -47,30 +47,21 @@ export class Batch {
    * A call joins the first batch of its kind in which it passes no call of its key, except that reads may pass reads.
    */
   static group(calls: Call[], now: number): Batch[] {
-    const names = calls.map(
-      ({ request, inLoader, needsPermit, queryId, error, exactNamespace }) =>
-        request.kind +
-        (inLoader ? " in a loader" : "") +
-        (needsPermit ? " for a permit" : "") +
-        (queryId ? ` of query ${queryId}` : "") +
-        (error ? " again" : "") +
-        (exactNamespace === undefined ? "" : `:${exactNamespace}`),
-    );
-    if (calls.length && names.every((name) => name === names[0])) return [new Batch(calls, now)];
-    const groups: { name: string; calls: Call[] }[] = [];
+    if (calls.length && calls.every((call) => areAlike(call, calls[0]))) return [new Batch(calls, now)];
+    const groups: Call[][] = [];
     // For each key that is written, the last groups that write it and that use it at all.
     const positions = new Map<string, { written: number; used: number }>();
     for (const { key, effect } of calls) if (effect !== Effect.None) positions.set(key, { written: 0, used: 0 });
-    calls.forEach((call, index) => {
-      const [name, last, isWrite] = [names[index], positions.get(call.key), call.effect !== Effect.None];
+    for (const call of calls) {
+      const [last, isWrite] = [positions.get(call.key), call.effect !== Effect.None];
       let position = (isWrite ? last?.used : last?.written) ?? 0;
-      while (position < groups.length && groups[position].name !== name) position++;
-      (groups[position] ??= { name, calls: [] }).calls.push(call);
-      if (!last) return;
+      while (position < groups.length && !areAlike(groups[position][0], call)) position++;
+      (groups[position] ??= []).push(call);
+      if (!last) continue;
       last.used = Math.max(last.used, position);
       if (isWrite) last.written = position;
-    });
-    return groups.map((group) => new Batch(group.calls, now));
+    }
+    return groups.map((group) => new Batch(group, now));
   }
 
   /** Like `request`, but flat. Returns undefined unless the batch is one first attempt that has a flat form. */
@@ -211,6 +202,18 @@ export class Batch {
     if (!this.#rows) return found;
     return this.#rows.every((row) => row < found.length) ? this.#rows.map((row) => found[row]) : undefined;
   }
+}
+
+/** Whether two calls may share a batch. */
+function areAlike(one: Call, other: Call): boolean {
+  return (
+    one.request.kind === other.request.kind &&
+    one.inLoader === other.inLoader &&
+    one.needsPermit === other.needsPermit &&
+    one.queryId === other.queryId &&
+    !one.error === !other.error &&
+    one.exactNamespace === other.exactNamespace
+  );
 }
 
 /** A column of equal elements needs only one of them, and a column of zeros none. */

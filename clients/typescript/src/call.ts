@@ -55,8 +55,10 @@ export type Invoke<T> = (
   callback: (error: grpc.ServiceError | null, response: T) => void,
 ) => grpc.ClientUnaryCall | void;
 
+type Read = { kind: "get" | "lease"; inLoader?: boolean; needsPermit?: boolean; queryId?: number };
+
 export type Request =
-  | { kind: "get" | "lease"; inLoader?: boolean; needsPermit?: boolean; queryId?: number }
+  | Read
   | { kind: "set"; value: Buffer; ttlMs: number; staleMs: number }
   | { kind: "delete" }
   | { kind: "operation"; operation: driver.KeyOperation; part?: CollectionPart }
@@ -127,15 +129,15 @@ export class Call {
   }
 
   get queryId(): number {
-    return (this.request.kind === "lease" && this.request.queryId) || 0;
+    return (this.request as Read).queryId ?? 0;
   }
 
   get inLoader(): boolean {
-    return "inLoader" in this.request && this.request.inLoader === true;
+    return (this.request as Read).inLoader === true;
   }
 
   get needsPermit(): boolean {
-    return "needsPermit" in this.request && this.request.needsPermit === true;
+    return (this.request as Read).needsPermit === true;
   }
 
   get writesKey(): boolean {

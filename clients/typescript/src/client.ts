@@ -14,6 +14,7 @@ import { exactNumber } from "./counter.js";
 import { UnavailableError, type CacheError } from "./errors.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
+import { TopicServiceClient } from "./generated/cacheservice/v1/topics.js";
 import { jobOf } from "./load-job.js";
 import { loadMany, presentValues, type ManyLoader } from "./load-many.js";
 import { isInLoader, Loads, type Loader } from "./loads.js";
@@ -506,13 +507,14 @@ export class Client extends Cache implements AsyncDisposable {
   /**
    * Returns a generated client, such as ExplainServiceClient, on the connection to the key's primary or another
    * healthy node. Its calls do not fail over, so get a new one for each use. Do not close it.
-   * It knows no tenants, so with those, `key` and the keys of its requests must come from `storedKey`.
-   * For topics, which all tenants share, use `publish` and `subscribe`.
+   * It knows no tenants, so with those, `key` and the keys of its requests must come from `storedKey`. Topics
+   * are shared, and keep their names.
    */
   async stub<S>(service: Service<S>, key = "", options: CallOptions = {}, ...surplus: []): Promise<S> {
     check.options(options, FIELDS.call, surplus);
     const [{ router, hasTenants }, signal] = [this.core, check.signal(options.signal)];
-    if (hasTenants && key && callerKey(key) === key && this.storedKey(key) !== key) {
+    const isOfKeys = (service as unknown) !== TopicServiceClient;
+    if (hasTenants && isOfKeys && key && callerKey(key) === key && this.storedKey(key) !== key) {
       throw check.invalid("key", "the result of storedKey, also in the stub's requests", key);
     }
     return router

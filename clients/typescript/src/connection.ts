@@ -9,7 +9,7 @@ import { DeadlineExceededError, UnauthenticatedError, UnavailableError, type Cac
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import { CUT_OFF, fromCall, fromStatus, INCONCLUSIVE, isTransient } from "./status.js";
 import { clearTimeout, setImmediate, setTimeout } from "./timers.js";
-import { decodeResponse } from "./wire.js";
+import { decodeResponse, encodeRequest } from "./wire.js";
 import type { Pacer } from "./pacer.js";
 
 const MAX_MESSAGE_CALLS = 1000;
@@ -162,8 +162,8 @@ export class Connection {
   }
 
   readonly #open = (): void => {
-    const { path, requestSerialize } = driver.DriverServiceService.exchange;
-    const stream = (this.#stream = this.stub.makeBidiStreamRequest(path, requestSerialize, decodeResponse));
+    const { path } = driver.DriverServiceService.exchange;
+    const stream = (this.#stream = this.stub.makeBidiStreamRequest(path, encodeRequest, decodeResponse));
     stream.on("metadata", (headers: Metadata) => {
       const reading = Number(headers.get("cacheservice-clock-ms")[0]);
       if (stream !== this.#stream || !Number.isSafeInteger(reading)) return;
@@ -275,7 +275,7 @@ export class Connection {
     if (batch.isExpired) return;
     if (refusal) return this.#fail(batch.calls, refusal, false);
     batch.calls.forEach((call, index) => {
-      const error = errors.get(batch.rowOf(index));
+      const error = errors.size ? errors.get(batch.rowOf(index)) : undefined;
       if (error) this.#fail([call], error, INCONCLUSIVE.has(error.reason));
       else this.#succeed(call, results[index]);
     });

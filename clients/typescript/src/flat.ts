@@ -5,6 +5,7 @@ import { FORMS, type Name } from "./collections/operations.js";
 import * as driver from "./generated/cacheservice/driver/v1/driver.js";
 import * as pb from "./generated/cacheservice/v1/cache.js";
 import { HashSetRequest } from "./generated/cacheservice/v1/collections.js";
+import { encode, type Encoder } from "./wire.js";
 
 /** Nodes gain nothing from a larger flat message. */
 const MAX_FLAT_BYTES = 32 * 1024;
@@ -71,22 +72,17 @@ function collectionFields(name: Name, operation: driver.CollectionOperation): dr
   if (hashSet?.fields.length && hashSet.fields.every(({ value, ttlSeconds }) => value.length && !ttlSeconds)) {
     const { ttlSeconds, renews, ifVersion, ...others } = hashSet.options!;
     if (ifVersion === undefined && Object.values(others).every(isUnset)) {
-      const { value } = rpc(0n, HashSetRequest, {
-        key: "",
-        fields: hashSet.fields,
-        ifAbsent: false,
-        options: undefined,
-      });
+      const value = encode(HashSetRequest, { key: "", fields: hashSet.fields, ifAbsent: false, options: undefined });
       const [second, third] = [BigInt(hashSet.ifAbsent), BigInt(renews)];
       return { kind: driver.FlatKind.HASH_SET, value, ttlMs: ms(ttlSeconds), second, third };
     }
   }
   const [field, type] = FORMS[name];
-  return { ...rpc<any>(field, type, operation[name]), kind: driver.FlatKind.COLLECTION_RPC };
+  return { kind: driver.FlatKind.COLLECTION_RPC, first: field, value: encode<any>(type, operation[name]) };
 }
 
-function rpc<T>(field: bigint, type: { encode(request: T): { finish(): Uint8Array } }, request: T): driver.FlatRequest {
-  return { kind: driver.FlatKind.KEY_RPC, first: field, value: Buffer.from(type.encode(request).finish()) };
+function rpc<T>(field: bigint, type: Encoder<T>, request: T): driver.FlatRequest {
+  return { kind: driver.FlatKind.KEY_RPC, first: field, value: encode(type, request) };
 }
 
 function isUnset(field: unknown): boolean {
@@ -138,7 +134,11 @@ function collectionResult(
   kind: driver.FlatKind,
   { outcome = 0, version = 0n, first, second, third, value = EMPTY }: driver.FlatResponse,
 ): driver.CollectionResult {
-  if (kind === driver.FlatKind.COLLECTION_RPC) return { [name]: FORMS[name][2].decode(value) };
+  if (kind === driver.FlatKind.COLLECTION_RPC) {
+    const result: Record<string, unknown> = {}; // A computed name in a literal is slow.
+    result[name] = FORMS[name][2].decode(value);
+    return result;
+  }
   if (kind === driver.FlatKind.HASH_SET) {
     const state = { outcome, version, replicas: Number(first), size: Number(second) };
     return { hashSet: { state, added: Number(third) } };

@@ -62,10 +62,10 @@ export class Subscription<T> implements AsyncIterable<TopicMessage<T> | TopicGap
 
   private constructor(
     readonly topic: string,
-    core: unknown,
-    values: unknown,
+    core: Core,
+    values: Values<T>,
   ) {
-    [this.#core, this.#values] = [core as Core, values as Values<T>];
+    [this.#core, this.#values] = [core, values];
     this.#leaveClient = onAbort(this.#core.closed, () => this.#end(this.#core.closed.reason));
   }
 

@@ -1,7 +1,27 @@
-import { BinaryReader, WireType } from "@bufbuild/protobuf/wire";
-import { ExchangeResponse, GetResultColumns } from "./generated/cacheservice/driver/v1/driver.js";
+import { BinaryReader, BinaryWriter, WireType } from "@bufbuild/protobuf/wire";
+import { ExchangeRequest, ExchangeResponse, GetResultColumns } from "./generated/cacheservice/driver/v1/driver.js";
 
 const GET_FIELD = 3;
+const MAX_KEPT_BYTES = 1 << 20;
+
+/** A new writer doubles its buffer from 128 bytes, which costs more than the encoding. One is therefore kept. */
+let idleWriter: BinaryWriter | undefined;
+
+export interface Encoder<T> {
+  encode(message: T, writer?: BinaryWriter): BinaryWriter;
+}
+
+export function encode<T>(type: Encoder<T>, message: T): Buffer {
+  const writer = idleWriter ?? new BinaryWriter();
+  idleWriter = undefined;
+  const { buffer, byteOffset, length } = type.encode(message, writer).finish();
+  if (length <= MAX_KEPT_BYTES) idleWriter = writer;
+  return Buffer.from(buffer, byteOffset, length);
+}
+
+export function encodeRequest(request: ExchangeRequest): Buffer {
+  return encode(ExchangeRequest, request);
+}
 
 /** Decodes a response. The batch id, ring epoch and clock of a flat one are copied to where a batch has them. */
 export function decodeResponse(message: Buffer): ExchangeResponse {

@@ -9,6 +9,7 @@ import { jobOf } from "../load-job.js";
 import type { Job, Loader } from "../loads.js";
 import { isOutage } from "../status.js";
 import { Values } from "../values.js";
+import * as wire from "../wire.js";
 import type { Access, CollectionLoadOptions } from "./collection.js";
 import { requestOf, type Fields, type RequestOf, type WriteName } from "./operations.js";
 
@@ -75,7 +76,7 @@ function formOf<N extends WriteName, Item>(
   const codec = {
     encode(items: Item[]) {
       const { operation } = access.bounded(requestOf(write, encode(check.elements("the loader's result", items))));
-      return Buffer.from(KeyOperation.encode(operation).finish());
+      return wire.encode(KeyOperation, operation);
     },
     decode: (data: Buffer) => decode(parse(data)),
   };

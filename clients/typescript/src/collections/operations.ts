@@ -3,6 +3,7 @@
 import type { Request } from "../call.js";
 import * as driver from "../generated/cacheservice/driver/v1/driver.js";
 import * as pb from "../generated/cacheservice/v1/collections.js";
+import type { Encoder } from "../wire.js";
 
 export type Name = keyof driver.CollectionOperation;
 export type RequestOf<N extends Name> = NonNullable<driver.CollectionOperation[N]>;
@@ -15,7 +16,7 @@ type Partially<T> = T extends unknown[] | Buffer ? T : T extends object ? Partia
 
 type Form<N extends Name> = [
   field: bigint,
-  request: { create(fields?: any): RequestOf<N>; encode(request: RequestOf<N>): { finish(): Uint8Array } },
+  request: { create(fields?: any): RequestOf<N> } & Encoder<RequestOf<N>>,
   response: { create(): ResponseOf<N>; decode(data: Buffer): ResponseOf<N> },
 ];
 
