@@ -54,7 +54,7 @@ STEPS_compiled := compiled
 STEPS_last := alone
 steps-%: FORCE
 	@echo $(STEPS_$*)
-test-all: ## Run all checks and tests (about 45 minutes on two cores; SOAK=1 makes the same tests longer)
+test-all: ## Run all checks and tests (over half an hour on two cores; SOAK=1 makes the same tests longer)
 	$(MAKE) test NEWEST=1
 	$(MAKE) $(foreach part,first build untimed timed compiled last,$(STEPS_$(part)))
 
