@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from cacheservice.keys import is_in_database_0
-from cacheservice.store.entry import is_lock, is_rate_limit, may_be_lock, never_dies
+from cacheservice.store.entry import FLAGS, is_lock, is_rate_limit, may_be_lock, never_dies
 
 CACHED: Final = 0
 SPREAD_PERMANENT: Final = 1
@@ -90,13 +90,14 @@ def tier_for(key: str, packed: bytes, is_colocated: Callable[[str], bool] | None
     Database 0 also has the keys of all other clients, so a spread key there is not protected for lacking a
     time to live.
     """
-    if is_lock(packed):
+    has_options = packed[FLAGS] != 0
+    if has_options and is_lock(packed):
         return LOCKS
     if never_dies(packed):
         if is_colocated is not None and is_colocated(key):
             return PERMANENT
         if not is_in_database_0(key):
             return SPREAD_PERMANENT
-    elif may_be_lock(packed):
+    elif has_options and may_be_lock(packed):
         return POSSIBLE_LOCKS
     return RATE_LIMITS if is_rate_limit(packed) else CACHED
