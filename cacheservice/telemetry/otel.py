@@ -7,6 +7,7 @@ that is left to the first client that has telemetry.
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context, ContextVar, copy_context
@@ -236,7 +237,8 @@ class Sdk:
 
     def detect(self) -> None:
         """Checks for an SDK. Clients call this from time to time."""
-        if not self._waiting or not (self.telemetry or _is_set_up()):
+        # A call may come from `__del__` at the exit, when nothing can be imported.
+        if not self._waiting or sys.is_finalizing() or not (self.telemetry or _is_set_up()):
             return
         with self._lock:
             telemetry = self.telemetry = self.telemetry or Telemetry()
