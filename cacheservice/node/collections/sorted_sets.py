@@ -395,6 +395,12 @@ class LargeSortedSet(SortedSetView):
                 if keep > 0
                 else _without_ranks(large, -keep, large.rows.count)
             )
+            if (
+                not moved
+                and excess == len(rows)
+                and all(find(large.order, each)[1] is None for each in order)
+            ):
+                large = self._large  # Exactly the new members were trimmed.
         return None if large is self._large else edit_to(large), len(rows) - moved, moved
 
     def remove(self, members: Collection[bytes]) -> tuple[Edit | None, int]:

@@ -191,3 +191,9 @@ def test_writes_remove_expired_fields_faster_than_they_add() -> None:
         assert edit.large is not None
         large = edit.large
     assert (large.rows.count, large.order.count) == (50, 0)
+
+
+def test_adding_only_members_that_are_trimmed_changes_nothing():
+    machine = LargeSortedSetMachine()
+    machine.increment(deltas={b"a": -1.0}, keep=0)
+    machine.add_many(keep=-1, score=0.0, start=0)
