@@ -3,6 +3,7 @@
 Times are readings of `Clock.now_ms`. An answer may be too late, but never too early.
 """
 
+from array import array
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -36,7 +37,9 @@ class ChangeTimes:
     """
 
     def __init__(self, slots: int = MAX_SLOTS) -> None:
-        self._slots = vec[i64]([LONG_AGO] * slots)
+        # Interpreted, a vec copies an array at once, but converts a list item by item.
+        times = array("q", [LONG_AGO]) * slots
+        self._slots = vec[i64](times)
         self._count: i64 = slots
 
     def record(self, name: str, time: i64) -> None:
