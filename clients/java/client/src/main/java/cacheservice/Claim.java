@@ -135,9 +135,7 @@ public final class Claim<T> implements AutoCloseable {
               HeldLease.newBuilder().setKey(caller.key).setLeaseToken(token).setPermitMs(PERMIT_MS);
           if (hasLease()) {
             client.nodes.call(
-                Operation.upkeep(caller.key, KeyOperation.newBuilder().setRenew(lease)),
-                Math.min(client.nodes.timeout, PERMIT_MS * MS),
-                Call.DIRECT);
+                Operation.upkeep(caller.key, KeyOperation.newBuilder().setRenew(lease)));
           }
           scheduleRenewal();
         });

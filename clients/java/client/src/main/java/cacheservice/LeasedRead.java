@@ -118,16 +118,55 @@ final class LeasedRead {
       nodes.unlessDone(result, Math.min(pause, left), () -> await(miss, 0));
     } else {
       hasWaited = true;
-      var lease =
-          request.getLease().toBuilder()
-              .setWaitMs((int) (Math.min(left, mayQueue ? SECOND : 60 * SECOND) / MS));
-      var wait = request.toBuilder().setLease(lease).setTicket(miss.getTicket()).build();
-      long sentAt = elapsed();
-      nodes
-          .call(
-              DriverServiceGrpc.getGetMethod(), wait, Call.Kind.WAITING, limit - sentAt, callbacks)
-          .whenComplete((response, error) -> take(response, error, sentAt + PAUSE - elapsed()));
+      var poll = request.toBuilder().setTicket(miss.getTicket()).build();
+      var own = new CompletableFuture<Void>();
+      var other = nodes.waits.putIfAbsent(poll, own);
+      if (other == null) {
+        waitOnNode(poll, own, left);
+      } else {
+        follow(other, poll, miss, left);
+      }
     }
+  }
+
+  private void waitOnNode(GetRequest poll, CompletableFuture<Void> ended, long left) {
+    var wait = poll.toBuilder();
+    wait.getLeaseBuilder().setWaitMs((int) (Math.min(left, mayQueue ? SECOND : 60 * SECOND) / MS));
+    long sentAt = elapsed();
+    nodes
+        .call(
+            DriverServiceGrpc.getGetMethod(),
+            wait.build(),
+            Call.Kind.WAITING,
+            limit - sentAt,
+            Call.DIRECT)
+        .whenComplete((response, error) -> {
+          nodes.waits.remove(poll, ended);
+          ended.complete(null);
+          callbacks.execute(() -> take(response, error, sentAt + PAUSE - elapsed()));
+        });
+  }
+
+  /**
+   * One wait on the node serves all equal ones. The others then read for themselves, in a batch.
+   */
+  private void follow(CompletableFuture<Void> other, GetRequest poll, GetResponse miss, long left) {
+    long beganAt = elapsed();
+    var isDue = new CompletableFuture<Boolean>();
+    other.thenRun(() -> isDue.complete(true));
+    nodes.schedule(isDue, left, () -> isDue.complete(false));
+    isDue.thenAcceptAsync(
+        due -> {
+          if (!due || caller.isDone() || waitLeft() < MS) {
+            end(miss);
+            return;
+          }
+          nodes
+              .call(Operation.leased(poll), limit - elapsed(), callbacks)
+              .whenComplete((found, error) ->
+                  take(error == null ? found.getGet() : null, error, beganAt + PAUSE - elapsed()));
+        },
+        callbacks);
   }
 
   private void end(GetResponse last) {

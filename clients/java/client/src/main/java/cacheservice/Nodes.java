@@ -8,6 +8,7 @@ import cacheservice.CacheServiceException.DeadlineExceeded;
 import cacheservice.CacheServiceException.InvalidArgument;
 import cacheservice.CacheServiceException.Overloaded;
 import cacheservice.CacheServiceException.Unavailable;
+import cacheservice.driver.v1.GetRequest;
 import cacheservice.driver.v1.KeyResult;
 import cacheservice.near.Holder;
 import cacheservice.v1.ClusterServiceGrpc;
@@ -25,6 +26,7 @@ import io.grpc.stub.MetadataUtils;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
+import java.util.Map;
 import java.util.Set;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
@@ -49,6 +51,9 @@ final class Nodes {
   final Holder holder;
   final NodeClocks clocks = new NodeClocks();
   final Doubts doubts = new Doubts(this);
+
+  /** By their reads, the waits for loads that are on a node. Each is complete when it has ended. */
+  final Map<GetRequest, CompletableFuture<Void>> waits = new ConcurrentHashMap<>();
 
   /** The application's addresses, in a random order. */
   final List<Route> seeds;

@@ -283,6 +283,7 @@ public final class PrimaryRouter extends Channel implements AutoCloseable {
     }
 
     void judge(Status status) {
+      if (status.getCode() == Status.Code.RESOURCE_EXHAUSTED && probed.isOk()) return; // It is busy, and others would only forward to it.
       if (!status.isOk() && status.getCode() != probed.getCode()) LOG.info("bypassing " + nodeId + ": " + status);
       probed = status;
       if (status.getCode() != Status.Code.DEADLINE_EXCEEDED) return;

@@ -29,6 +29,7 @@ import reactor.core.publisher.Mono;
 
 /** The node's leases never expire, so a test hangs if one outlasts its loader. */
 @Timeout(value = 60, threadMode = Timeout.ThreadMode.SEPARATE_THREAD)
+@TestMethodOrder(MethodOrderer.OrderAnnotation.class)
 class TransactionTest {
   /** Stands for a database whose statements are not seen. */
   @SuppressWarnings("serial")
@@ -116,6 +117,8 @@ class TransactionTest {
     assertThat(shared()).isNull();
   }
 
+  /** It runs last, since a node cannot tell that a transaction began after the clearing if less than a round trip lies between them. */
+  @Order(Integer.MAX_VALUE)
   @ParameterizedTest
   @EnumSource
   void aLoadThatWaitsForTheCommitDoesNotUndoAnEviction(Style style) {
