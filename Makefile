@@ -30,7 +30,7 @@ lock = $(LOCK) $(addprefix --extra ,server $(2)) pyproject.toml --constraint bui
 # The files of end-to-end tests with a marker. Each pytest process would otherwise import all others too.
 marked = $(shell grep -rlF --include '*.py' pytest.mark.$(1) tests/e2e)
 
-.PHONY: help run demo demo-grpc test test-all core unit newest compiled models slow java network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands runbook version sync-client lock wheels tools clean
+.PHONY: help run demo demo-grpc demo-feed test test-all core unit newest compiled models slow java network alone simulate faults accidents soak recipes fuzz lint types arch breaking scan bench docs docs-serve proto proto-go proto-typescript settings redis-commands runbook version sync-client lock wheels tools clean
 # Two runs of tests with time limits must not share the cores.
 .NOTPARALLEL:
 
@@ -44,6 +44,10 @@ demo: $(VENV)/run ## Simulate a service with a slow database on those nodes, for
 	@$(BIN)/cacheservice demo --target 127.0.0.1:$(BASE_PORT) $(if $(FORGET),--forget)
 demo-grpc: $(VENV)/test ## Cache a small gRPC service by declaring it in its proto file, and call it with grpcurl
 	@PATH="$$PATH:$(CURDIR)/.tools" $(BIN)/python clients/examples/grpc_service/demo.py
+demo-feed: $(VENV)/run ## Start a social feed with services in four languages (needs Go, Node.js, Java and Maven)
+	cd clients/typescript && { [ node_modules/.package-lock.json -nt package-lock.json ] || npm ci --ignore-scripts; } && npm run --silent build
+	cd clients/java && mvn --batch-mode --quiet --projects client compile dependency:build-classpath -Dmdep.outputFile=target/class-path.txt
+	@$(BIN)/python clients/examples/feed_services/demo.py
 test: lint arch core ## Check style and imports, and test the core and each feature's main path (a minute)
 # The steps of test-all and of CI after `make test`. CI runs the untimed ones beside the timed ones and `compiled`.
 STEPS_first := newest breaking
@@ -71,11 +75,11 @@ compiled: $(BUILD)/made .venv-proto/done .tools/done # Compile the hot path (nee
 models: $(VENV)/dev # Run the model checker, the slow simulations, and a sample of `make simulate`
 	EXAMPLES=full $(PYTEST) 2 -m "(slow or hypothesis) and not simulation or sampled" --timeout 1500 $(MODEL_TESTS)
 slow: $(VENV)/dev .venv-proto/done .tools/done # Run the tests of the other folders, among them the end-to-end tests
-	EXAMPLES=full $(PYTEST) 4 -m "not (simulation or network or alone)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
+	EXAMPLES=full $(PYTEST) 4 -m "not (simulation or network or alone or java)" $(addprefix --ignore=,$(COMPILED_TESTS) $(MODEL_TESTS)) --timeout 600
 java: $(VENV)/dev .venv-proto/done .tools/done # Lint and test clients/java, and run the conformance tests against it (needs Maven and Go)
 	cd clients/java && mvn --batch-mode --no-transfer-progress spotless:check checkstyle:check
 	cd clients/java && mvn --batch-mode --quiet package dependency:build-classpath -Dmdep.outputFile=target/class-path.txt -Dpython="$(abspath $(BIN))/python"
-	$(BIN)/python -m pytest --quiet tests/e2e/languages/test_plain_callers.py -k java
+	$(BIN)/python -m pytest --quiet tests/e2e/languages/test_plain_callers.py $(call marked,java) -k java
 	ADAPTERS=java SERVERS=java $(PYTEST) 3 clients/conformance --timeout 600
 	ADAPTERS=python,java SERVERS=python,go,java $(subst $(REPORT).xml,$(REPORT)-shared.xml,$(PYTEST)) 0 clients/conformance -k "languages or 300_callers or servers"
 network: $(VENV)/dev .venv-proto/done .tools/done # Run the tests with network faults and pods (needs root)
