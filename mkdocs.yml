@@ -3,7 +3,7 @@ site_name: cacheservice
 site_description: A self-hosted cache cluster that protects your database
 site_dir: build/site
 watch: [cacheservice, proto]
-hooks: [docs/hooks/reference.py, docs/hooks/repository.py]
+hooks: [docs/hooks/reference.py, docs/hooks/repository.py, docs/hooks/tabs.py]
 exclude_docs: /hooks/
 not_in_nav: /repository/
 validation: { omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn }
@@ -13,7 +13,7 @@ theme:
   name: material
   font: false
   icon: { logo: material/database-clock }
-  features: [content.code.copy, navigation.footer, navigation.prune, navigation.sections, navigation.tabs, toc.follow]
+  features: [content.code.copy, content.tabs.link, navigation.footer, navigation.prune, navigation.sections, navigation.tabs, toc.follow]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -26,6 +26,7 @@ markdown_extensions:
   - attr_list
   - pymdownx.highlight
   - pymdownx.superfences
+  - pymdownx.tabbed: { alternate_style: true }
   - toc: { permalink: true, toc_depth: 3 }
 
 plugins:

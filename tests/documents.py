@@ -9,7 +9,10 @@ What a block is for follows from its language:
     ini      a unit of systemd
     yaml     objects of Kubernetes
     ts       the parts of one program, which tests/e2e/languages/test_ts_package.py runs
-    go, text are not run
+    go, java quoted from tested files
+    text     is not run
+
+In the guides with tabs, tests/e2e/languages/test_guide_samples.py runs the blocks in go, ts and java.
 
 A comment on the line before the block, which readers do not see, says what else there is to know:
 <!-- background --> of commands that run until they are stopped, <!-- file: NAME --> of what is written into a

@@ -8,6 +8,11 @@ from pathlib import Path
 from tests.programs import installed
 
 PACKAGE = Path(__file__).resolve().parents[2] / "clients/typescript"
+TSC = (
+    PACKAGE / "node_modules/.bin/tsc",
+    *("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2025", "--types", "node"),
+)
+"""The command that compiles a user's files."""
 
 
 def run(*command: str | Path, folder: Path = PACKAGE, **variables: str) -> str:

@@ -28,6 +28,7 @@ PAGES = [
         for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md")
     ),
     ROOT / "clients/conformance/PROTOCOL.md",
+    ROOT / "clients/examples/feed_services/README.md",
     ROOT / "clients/stubs/README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
 ]

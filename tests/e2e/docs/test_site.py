@@ -61,6 +61,7 @@ async def test_the_site_is_searchable_and_self_contained(site: str, browser_page
         "reference/python/client/": "get_or_load_many",
         "reference/proto/cache/": "Reads one entry.",
         "reference/commands/": "--max-memory",
+        "guides/pubsub/": 'data-tabs="1:4"',
         "repository/cacheservice/errors.py.txt": "class CacheServiceError",
     }.items():
         assert text in await (await page.request.get(site + path)).text()

@@ -12,10 +12,9 @@ import pytest
 
 from cacheservice.testing import LocalCluster, ProcessCluster, free_port
 from tests.documents import ROOT, blocks_of
-from tests.e2e.ts_package import PACKAGE, build, run
+from tests.e2e.ts_package import PACKAGE, TSC, build, run
 
 TOOLS = PACKAGE / "node_modules/.bin"
-TSC_OPTIONS = ("--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2025", "--types", "node")
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -142,7 +141,7 @@ def test_nestjs_shares_a_query_within_a_tenant_and_stores_no_old_row(
     framework = f"@nestjs/common@{nest}", f"@nestjs/core@{nest}", f"@nestjs/cache-manager@{module}"
     install(tmp_path, "module", *framework, f"cache-manager@{manager}", f"keyv@{keyv}", "@types/node@26")
     (tmp_path / "main.ts").write_text(NEST)
-    run(TOOLS / "tsc", *TSC_OPTIONS, "--experimentalDecorators", "main.ts", folder=tmp_path)
+    run(*TSC, "--experimentalDecorators", "main.ts", folder=tmp_path)
     printed = run("node", "main.js", folder=tmp_path, CACHE=shared_cluster.addresses[0])
     assert printed.splitlines() == ["a,b,a,b 2", "a,b,a,b", ",,,"]
 
@@ -180,7 +179,7 @@ def test_the_samples_run_in_an_empty_project(shared_cluster: ProcessCluster, tmp
         patient = f'"{shared_cluster.addresses[0]}", {{ timeoutMs: 30_000'
         with_options = code.replace('"127.0.0.1:7700", {', patient + ",")
         (tmp_path / f"{name}.ts").write_text(with_options.replace('"127.0.0.1:7700"', patient + " }"))
-    run(TOOLS / "tsc", *TSC_OPTIONS, "service.ts", "typescript.ts", "tenants.ts", folder=tmp_path)
+    run(*TSC, "service.ts", "typescript.ts", "tenants.ts", folder=tmp_path)
 
     for name, guide in guides.items():
         printed = [line.rpartition("// ")[2] for line in guide.splitlines() if "console.log(" in line]
