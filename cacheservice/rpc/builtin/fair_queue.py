@@ -39,6 +39,11 @@ PAUSE_SECONDS: Final = 0.05
 
 The process may have stalled. A caller that has given up meanwhile has sent a cancellation behind its request.
 """
+FORECAST_SECONDS: Final = 1.0
+"""Longest wait that is inferred from the average cost alone. A longer one needs calls that have waited long.
+
+The average spans a few turns. After one slow turn, it would shed a burst of calls that have ample time.
+"""
 _DECAY: Final = 0.9
 """Decay factor per turn of the moving average of a call's cost."""
 
@@ -55,6 +60,9 @@ class QueuedCall(Protocol):
     @property
     def is_light(self) -> bool:
         """Whether the call is small, is its connection's only one, and does most of its work in `begin`."""
+
+    def seconds_since_arrival(self) -> float:
+        """Returns the time for which the call has waited."""
 
     def begin(self) -> bool:
         """Starts the call. Returns False if it has ended while it was queued."""
@@ -221,4 +229,7 @@ class FairQueue:
 
     def _wait(self, queue: deque[QueuedCall]) -> float:
         """Seconds until the next call of the connection would begin."""
-        return self._cost * len(self._queues) * len(queue)
+        wait = self._cost * len(self._queues) * len(queue)
+        if wait <= FORECAST_SECONDS:
+            return wait
+        return min(wait, max(FORECAST_SECONDS, MARGIN * queue[0].seconds_since_arrival()))

@@ -56,6 +56,10 @@ class Call:
         self.deadline: float | None = deadline
         self.is_open = True
         self.is_light = False
+        self._arrived = node.now
+
+    def seconds_since_arrival(self) -> float:
+        return self._node.now - self._arrived
 
     def begin(self) -> bool:
         if self.is_open:
@@ -125,6 +129,26 @@ def test_under_lasting_overload_the_queue_is_short_but_for_calls_with_much_more_
     for _ in range(1_000):
         node.call("many")
     assert node.refused == refused
+
+
+def test_one_slow_turn_does_not_shed_a_burst_that_has_ample_time() -> None:
+    node = Node()
+    for number in range(10_000):
+        node.call("many", timeout=15)
+        while number - len(node.begun) - node.refused >= 1_000:
+            node.turn()
+        if number == 2_000:
+            node.now += 0.3
+    assert node.refused == 0
+
+
+def test_calls_with_much_time_are_shed_once_the_queue_is_that_slow() -> None:
+    node = Node(cost=0.02)
+    while not node.refused:
+        for _ in range(10):
+            node.call("many", timeout=15)
+        node.turn()
+    assert node.now < 15 / 2
 
 
 def test_a_caller_with_few_calls_does_not_wait_for_one_with_many() -> None:
