@@ -54,10 +54,10 @@ def build(folder: Path) -> dict[str, list[str | Path]]:
     (folder / "node_modules/cacheservice").symlink_to(CLIENTS / "typescript")
     java = CLIENTS / "java/client/target"
     class_path = os.pathsep.join([str(java / "classes"), (java / "class-path.txt").read_text()])
-    java_options = ["--enable-native-access=ALL-UNNAMED", "--sun-misc-unsafe-memory-access=allow"]
+    no_warnings = ["--enable-native-access=ALL-UNNAMED", "--sun-misc-unsafe-memory-access=allow"]
     return {
         "writer": [folder / "writer"],
-        "leaderboard": ["java", *java_options, "--class-path", class_path, HERE / "Leaderboard.java"],
+        "leaderboard": ["java", *no_warnings, "-cp", class_path, HERE / "leaderboard/Leaderboard.java"],
         "server": ["node", shutil.copy(HERE / "server.mts", folder)],
         "moderator": [sys.executable, HERE / "moderator.py"],
     }

@@ -1,3 +1,5 @@
+package leaderboard;
+
 import cacheservice.CacheClient;
 import cacheservice.ValueCodec;
 import java.time.Duration;
