@@ -156,7 +156,9 @@ class Keyspace:
             times = expiry.expiry_times(self._shard, key, min(ttl_ms, _MAX_TTL_MS), 0, self.now)
             head.expires, head.stale_ms = times
         if ttl_ms and exact and not head.load_ms:
-            head.may_be_lock = not self.kind(key) and room.may_be_lock(self._shard, key, len(value))
+            old = self.item(key)
+            if not old.kind or old.head.may_be_lock:  # A holder renews its lock with IFEQ or XX.
+                head.may_be_lock = room.may_be_lock(self._shard, key, len(value))
         else:
             self._shard.loading.limit_to_window(key, head, b"")
         self.mark_replaced(key)

@@ -52,14 +52,21 @@ async def test_small_values_written_only_if_absent_outlast_pages(cache, database
     await database.expire("renewed", 900)
     await database.set("redis", bytes(128), nx=True, ex=600)
     await cache.set("grpc", bytes(128), ttl=600, if_absent=True)
+    for name, condition in {"xx": ["XX"], "ifeq": ["IFEQ", "1"]}.items():
+        await database.set(name, b"1", nx=True, ex=600)
+        assert await database.execute_command("SET", name, "1", "EX", 900, *condition)
+    taken = await cache.set("version", b"1", ttl=600, if_absent=True)
+    assert await cache.set("version", b"1", ttl=900, if_version=taken.version)
     await add_to_history(cache, CompleteCopy(list(range(200)), "", True, 0))
     await database.set("large", bytes(129), nx=True, ex=600)
     await database.set("unconditional", b"1", ex=600)
+    await database.set("unconditional", b"2", xx=True, ex=600)
     await cache.set("plain", b"1", ttl=600)
+    await cache.set("plain", b"2", ttl=600, if_present=True)
     for _ in range(2):
         await read_pages(cache, range(1_000))
-    assert set(await database.keys()) == {b"renewed", b"redis"}
-    assert (await cache.get_many(["grpc", "plain"])).keys() == {"grpc"}
+    assert set(await database.keys()) == {b"renewed", b"redis", b"xx", b"ifeq"}
+    assert (await cache.get_many(["grpc", "version", "plain"])).keys() == {"grpc", "version"}
     assert len(await read_history(cache)) == 1
 
 
