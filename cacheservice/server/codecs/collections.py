@@ -155,7 +155,7 @@ def _sorted_set_add(request: pb.SortedSetAddRequest) -> WriteCollection:
     members, size = _counted("members", request.members), 0
     for one in members[:]:
         size += len(_name("members", one.member))
-        _score("members", one.score)
+        _score("members.score", one.score)
     rule, keep = _rule(request.rule), _keep(request)
 
     def write(stored: StoredCollection) -> tuple[Edit | None, Any]:

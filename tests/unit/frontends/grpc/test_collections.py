@@ -283,7 +283,7 @@ REFUSED: dict[str, tuple[str, Any]] = {
         "SortedSetRange",
         driver_pb2.SortedSetRangeRequest(key="k", unlimited=True, values_under=""),
     ),
-    "members ": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=nan))),
+    "members.score": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=nan))),
     "members  ": ("SetAdd", pb.SetAddRequest(key="k", members=[""])),
     "members   ": ("SetContains", driver_pb2.SetContainsRequest(key="k", members=["x" * 3_073])),
     "rule": ("SortedSetAdd", pb.SortedSetAddRequest(key="k", members=scored(a=1), rule=UNKNOWN)),
