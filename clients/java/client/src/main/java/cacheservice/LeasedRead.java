@@ -30,6 +30,14 @@ final class LeasedRead {
     static final Answer NONE = new Answer(GetResponse.getDefaultInstance(), false);
   }
 
+  /** One of the places for equal waits on a node. */
+  record Place(GetRequest poll, int number) {}
+
+  /**
+   * A wait on the node gets its value soonest, but hundreds of unary calls would stall the node.
+   */
+  private static final int MAX_EQUAL_WAITS = 8;
+
   /** The token of a caller that is to load without a lease. No node has granted it. */
   static final ByteString STORES_NOTHING = ByteString.copyFrom(new byte[16]);
 
@@ -120,17 +128,21 @@ final class LeasedRead {
       hasWaited = true;
       var poll = request.toBuilder().setTicket(miss.getTicket()).build();
       var own = new CompletableFuture<Void>();
-      var other = nodes.waits.putIfAbsent(poll, own);
-      if (other == null) {
-        waitOnNode(poll, own, left);
-      } else {
-        follow(other, poll, miss, left);
+      CompletableFuture<Void> other = null;
+      for (int number = 0; number < MAX_EQUAL_WAITS; number++) {
+        var place = new Place(poll, number);
+        other = nodes.waits.putIfAbsent(place, own);
+        if (other == null) {
+          waitOnNode(place, own, left);
+          return;
+        }
       }
+      follow(other, poll, miss, left);
     }
   }
 
-  private void waitOnNode(GetRequest poll, CompletableFuture<Void> ended, long left) {
-    var wait = poll.toBuilder();
+  private void waitOnNode(Place place, CompletableFuture<Void> ended, long left) {
+    var wait = place.poll.toBuilder();
     wait.getLeaseBuilder().setWaitMs((int) (Math.min(left, mayQueue ? SECOND : 60 * SECOND) / MS));
     long sentAt = elapsed();
     nodes
@@ -141,15 +153,13 @@ final class LeasedRead {
             limit - sentAt,
             Call.DIRECT)
         .whenComplete((response, error) -> {
-          nodes.waits.remove(poll, ended);
+          nodes.waits.remove(place, ended);
           ended.complete(null);
           callbacks.execute(() -> take(response, error, sentAt + PAUSE - elapsed()));
         });
   }
 
-  /**
-   * One wait on the node serves all equal ones. The others then read for themselves, in a batch.
-   */
+  /** Ends with the wait of another caller, and then reads for itself, in a batch. */
   private void follow(CompletableFuture<Void> other, GetRequest poll, GetResponse miss, long left) {
     long beganAt = elapsed();
     var isDue = new CompletableFuture<Boolean>();

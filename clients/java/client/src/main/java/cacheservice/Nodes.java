@@ -8,7 +8,6 @@ import cacheservice.CacheServiceException.DeadlineExceeded;
 import cacheservice.CacheServiceException.InvalidArgument;
 import cacheservice.CacheServiceException.Overloaded;
 import cacheservice.CacheServiceException.Unavailable;
-import cacheservice.driver.v1.GetRequest;
 import cacheservice.driver.v1.KeyResult;
 import cacheservice.near.Holder;
 import cacheservice.v1.ClusterServiceGrpc;
@@ -52,8 +51,8 @@ final class Nodes {
   final NodeClocks clocks = new NodeClocks();
   final Doubts doubts = new Doubts(this);
 
-  /** By their reads, the waits for loads that are on a node. Each is complete when it has ended. */
-  final Map<GetRequest, CompletableFuture<Void>> waits = new ConcurrentHashMap<>();
+  /** The waits for loads that are on a node. Each is complete when it has ended. */
+  final Map<LeasedRead.Place, CompletableFuture<Void>> waits = new ConcurrentHashMap<>();
 
   /** The application's addresses, in a random order. */
   final List<Route> seeds;
