@@ -696,17 +696,22 @@ func (l load) loaderContext(ctx context.Context, lease *driver.LeaseAt) (context
 // keepRenewing renews the lease and the permit while the loader is running. A loader that is no longer wanted has no
 // lease, but keeps its permit until it is overdue.
 //
-// Renewals go on after a refusal, because a void load keeps its permit too. No renewal waits for an earlier one, so a
-// short lease survives the loss of the first.
+// Renewals go on after a refusal, because a void load keeps its permit too. Two may be in flight: a short lease survives
+// the loss of the first, and more would bury a node that has fallen behind.
 func (l load) keepRenewing(wanted, running, ctx context.Context, lease *driver.LeaseAt) {
 	term := time.Duration(max(lease.LeaseMs, 3)) * time.Millisecond
-	began, longest := time.Now(), min(term/3, maxRenewalPause)
+	began, longest, inFlight := time.Now(), min(term/3, maxRenewalPause), make(semaphore, 2)
 	for pause := min(firstRenewal, longest); sleep(running, pause); pause = min(time.Since(began), longest) {
 		if wanted.Err() != nil && time.Since(began) >= term {
 			return
 		}
-		held := &driver.HeldLease{Key: l.key, LeaseToken: lease.Token, PermitMs: permitMs}
-		go l.cluster.execute(ctx, &call{key: l.key, operation: &driver.KeyOperation{Operation: &driver.KeyOperation_Renew{Renew: held}}})
+		if inFlight.tryAcquire() {
+			go func() {
+				defer inFlight.release()
+				held := &driver.HeldLease{Key: l.key, LeaseToken: lease.Token, PermitMs: permitMs}
+				l.cluster.execute(ctx, &call{key: l.key, operation: &driver.KeyOperation{Operation: &driver.KeyOperation_Renew{Renew: held}}})
+			}()
+		}
 	}
 }
 

@@ -26,7 +26,8 @@ import (
 const gatherFor = 150 * time.Millisecond
 
 // A ManyLoader reads the values of keys from their origin with one query, and leaves out the keys that have none. The
-// rules of [Loader] apply, except that its result is always discarded once its context has ended.
+// rules of [Loader] apply, except that its result is always discarded once its context has ended, and that [ErrNotFound]
+// is a failure, because it names no key.
 type ManyLoader[T any] func(ctx context.Context, keys []string) (map[string]T, error)
 
 // GetOrLoadMany is like [Cache.GetOrLoad] for several keys, and returns the values of those that have one. It calls the
@@ -289,13 +290,15 @@ func (q *query) run[T any](caller context.Context, asking []keyEvent[T], loader 
 	defer cancel()
 	var values map[string]T
 	job.loader = func(ctx context.Context) (_ []byte, err error) {
-		values, err = loader(ctx, names)
+		if values, err = loader(ctx, names); errors.Is(err, ErrNotFound) { // It would make all keys absent.
+			err = invalid("the loader's error", "nil, not ErrNotFound, if keys have no value", err)
+		}
 		return nil, err
 	}
 	_, err := job.callLoader(ctx, ctx)
 	if hasEnded(ctx) { // The keys' own contexts may end a moment later.
 		err = cmp.Or(job.interrupted(caller), q.tooSlow)
-	} else if err != nil && !errors.Is(err, ErrNotFound) && job.failure(err).kind != answerError {
+	} else if err != nil && job.failure(err).kind != answerError {
 		q.cluster.log.WarnContext(caller, "cacheservice: a loader failed", "error", err)
 	}
 	for _, each := range asking {

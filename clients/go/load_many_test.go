@@ -3,6 +3,7 @@ package cacheservice_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	. "cacheservice"
+	driver "cacheservice/driver/v1"
 	pb "cacheservice/v1"
 )
 
@@ -35,7 +37,7 @@ func (f fixture) keys(names ...string) (keys []string) {
 }
 
 func TestOverlappingQueriesLoadEachKeyOnce(t *testing.T) {
-	contract(t, func(f fixture) {
+	simulate(t, func(f fixture, _ *network) { // In real time, a late renewal would let a lease expire.
 		all := f.keys("a", "b", "c", "d", "e", "f")
 		loaded := make(chan string, 100)
 		var callers sync.WaitGroup
@@ -101,6 +103,31 @@ func TestAQueryThatIsCutShortOrPanicsStoresNothing(t *testing.T) {
 		failed, _ := errors.AsType[KeyErrors](err)
 		f.equal(slices.Sorted(maps.Keys(failed)), keys)
 		f.equal(must(f.other.GetOrLoadMany(f.ctx, keys, echo)), must(echo(f.ctx, keys)))
+	})
+}
+
+func TestAQueryThatPassesOnErrNotFoundMakesNoKeyAbsent(t *testing.T) {
+	simulate(t, func(f fixture, _ *network) {
+		keys := f.keys("a", "b")
+		_, err := f.cache.GetOrLoadMany(f.ctx, keys, func(context.Context, []string) (map[string]string, error) {
+			return nil, fmt.Errorf("the row b: %w", ErrNotFound)
+		}, AbsentTTL(time.Hour))
+		f.is(err, ErrInvalidArgument)
+		f.equal(must(f.other.GetOrLoadMany(f.ctx, keys, echo)), must(echo(f.ctx, keys)))
+	})
+}
+
+func TestRenewalsDoNotPileUpAtASlowNode(t *testing.T) {
+	simulate(t, func(f fixture, n *network) {
+		n.config.Timeout = time.Minute
+		f = newFixture(f.T, n.config)
+		must(f.cache.GetOrLoadMany(f.ctx, f.keys("a", "b", "c"), func(ctx context.Context, keys []string) (map[string]string, error) {
+			defer n.freeze()()
+			time.Sleep(5 * time.Second)
+			return echo(ctx, keys)
+		}))
+		time.Sleep(time.Second)
+		f.equal(len(slices.DeleteFunc(n.sent(), func(o *driver.KeyOperation) bool { return o.GetRenew() == nil })), 2*3)
 	})
 }
 
