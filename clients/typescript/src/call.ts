@@ -63,7 +63,7 @@ export type Request =
   | { kind: "delete" }
   | { kind: "operation"; operation: driver.KeyOperation; part?: CollectionPart }
   /** Invalidations with the same `name` remove the same entries. With `Effect.Once`, no attempt is repeated. */
-  | { kind: "unary"; invoke: Invoke<unknown>; name?: string };
+  | { kind: "unary"; invoke: Invoke<unknown>; name?: string; bytes?: number };
 
 export enum Effect {
   /** Changes no entry. */
@@ -121,7 +121,8 @@ export class Call {
   ) {
     const set = request.kind === "operation" ? request.operation.set : undefined;
     const payload = request.kind === "set" ? request.value.length : set ? set.value.length + set.tags.join().length : 0;
-    this.bytes = OVERHEAD_BYTES + key.length + payload + (this.part?.bytes ?? 0);
+    const sized = request.kind === "unary" ? request : this.part;
+    this.bytes = OVERHEAD_BYTES + key.length + payload + (sized?.bytes ?? 0);
   }
 
   get part(): CollectionPart | undefined {

@@ -47,6 +47,8 @@ const MAX_LOADS_FOR_REFRESH = 1000;
 /** A quarter of a short lease. Faster loads send no renewal. */
 const FIRST_RENEWAL_MS = 250;
 const MAX_RENEWAL_PAUSE_MS = 750;
+/** Of one lease. A short lease survives the loss of the first, and more would bury a node that has fallen behind. */
+const MAX_RENEWALS_IN_FLIGHT = 2;
 /** For which a node keeps a load's permit after a renewal, so that a process that ends loses it. */
 const PERMIT_MS = 2500;
 /** Before the repeats of a Set or a release that ends a load. */
@@ -606,8 +608,8 @@ export class Loads {
   }
 
   /**
-   * Renews the lease and the permit until the load has ended. A loader that goes on after that has no lease, but keeps
-   * its permit until it is overdue. No renewal waits for another, so a short lease survives the loss of the first.
+   * Renews the lease and the permit while the loader is running. One that goes on after its load has ended has no
+   * lease, but keeps its permit until it is overdue.
    */
   #keepRenewing(job: Job<unknown>, { token: leaseToken, leaseMs }: Lease, load: Promise<unknown>): void {
     const [{ key }, began] = [job, performance.now()];
@@ -617,13 +619,16 @@ export class Loads {
     };
     const renew = () => {
       const ageMs = performance.now() - began;
-      if (this.closed.aborted || (hasEnded && ageMs >= leaseMs)) return;
+      if (this.closed.aborted || !job.loading || (hasEnded && ageMs >= leaseMs)) return;
       schedule(ageMs);
+      if (inFlight === MAX_RENEWALS_IN_FLIGHT) return;
+      inFlight++;
       this.router
         .operation(key, { renew: { key, leaseToken, permitMs: PERMIT_MS } }, Effect.None)
-        .catch((cause) => this.#report("a lease was not renewed", cause));
+        .catch((cause) => this.#report("a lease was not renewed", cause))
+        .finally(() => inFlight--);
     };
-    let hasEnded = false;
+    let [hasEnded, inFlight] = [false, 0];
     schedule(FIRST_RENEWAL_MS);
     void Promise.allSettled([load]).then(async () => {
       hasEnded = true;

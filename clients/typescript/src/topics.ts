@@ -38,9 +38,10 @@ interface Stream {
 
 /** @internal */
 export async function publish({ router }: Core, topic: string, value: Buffer, scope: Scope): Promise<number> {
-  const response = await router.unary<pb.PublishResponse>(topic, Effect.Once, scope, (stub, ...rest) =>
-    router.cluster.stub(pb.TopicServiceClient, stub).publish({ topic, value }, ...rest),
-  );
+  const invoke: Invoke<unknown> = (stub, ...rest) =>
+    router.cluster.stub(pb.TopicServiceClient, stub).publish({ topic, value }, ...rest);
+  const request = { kind: "unary", invoke, bytes: value.length } as const;
+  const response = await router.submit<pb.PublishResponse>(topic, request, Effect.Once, scope);
   return Number(response.subscribers);
 }
 

@@ -467,15 +467,20 @@ test("under a limit, an idle client keeps asking for its share", async () => {
 test("waiting for the loads of many keys takes few unary calls", async () => {
   const [loading, waiting] = [connect(), connect()];
   const keys = Array.from({ length: 100 }, (_, index) => `${key}:${index}`);
-  const start = (key: string) =>
-    new Promise<(value: number) => void>((started) => void loading.getOrLoad(key, () => new Promise(started)));
-  const finishers = await Promise.all(keys.map(start));
+  // A loader's own lease is short at first, and would expire if its renewal were late.
+  const lease = (key: string) =>
+    loading["core"].router.operation(
+      key,
+      { get: GetRequest.create({ key, lease: {}, leaseSeconds: 120 }) },
+      Effect.None,
+    );
+  await Promise.all(keys.map(lease));
   const unary = vi.spyOn(DriverServiceClient.prototype, "get");
   onTestFinished(() => unary.mockRestore());
   const values = Promise.all(keys.map((key) => waiting.getOrLoad(key, () => 2)));
   while (!unary.mock.calls.length) await new Promise(setImmediate);
   const polled = unary.mock.calls.length;
-  for (const finish of finishers) finish(1);
+  await loading.setMany(keys.map((key) => [key, 1]));
   expect(new Set(await values)).toEqual(new Set([1]));
   expect(polled).toBeLessThanOrEqual(64);
 });

@@ -1,7 +1,7 @@
 // What clients/conformance does not reach in collections, topics and loads of many keys.
 
 import { AsyncLocalStorage } from "node:async_hooks";
-import { randomUUID } from "node:crypto";
+import { randomBytes, randomUUID } from "node:crypto";
 import { InMemorySpanExporter, SimpleSpanProcessor, TracerProvider } from "@opentelemetry/sdk-trace";
 import { expect, onTestFinished, test, vi } from "vitest";
 import { FORMS, requestOf, type Name } from "../src/collections/operations.js";
@@ -105,6 +105,18 @@ test.each(["delete", "invalidateTag"] as const)("an aborted pop does not undo a 
   expect(await cache.list(key).size()).toBe(0);
 });
 
+test("a waiting pop ends when its condition fails", async () => {
+  const list = connect().list(newKey());
+  await list.push([1]);
+  expect(await list.pop({ ifVersion: 0n, waitMs: HOUR_MS })).toMatchObject({ done: false, size: 1, elements: [] });
+});
+
+test("messages count towards maxPendingBytes", async () => {
+  const cache = connect({ maxPendingBytes: 100_000 }).typed(bytes);
+  const publish = () => cache.publish(newKey(), randomBytes(60_000)).catch((error) => error.reason);
+  expect(await Promise.all([publish(), publish()])).toEqual([0, "OVERLOADED"]);
+});
+
 test("undecodable elements are in the pop's error", async () => {
   const [cache, key] = [connect(), newKey()];
   await cache.typed(text).list(key).push(["1", "no JSON"]);
@@ -162,6 +174,28 @@ test("a second query loads the keys that another caller has failed to", async ()
   });
   await expect(failing).rejects.toThrow("down");
   expect([(await loaded).size, asked[0], asked.length]).toEqual([3, own, 3]);
+});
+
+test("renewals do not pile up at a slow node, and end with their loader", async () => {
+  const [cache, query, resumed] = [connect(), held(), Promise.withResolvers<void>()];
+  const { router } = cache["core"];
+  const [submit, renewed] = [router.submit.bind(router), [] as string[]];
+  const [slow, filling, clock] = [newKey(), newKey(), newKey()];
+  const count = (key: string) => renewed.filter((each) => each === key).length;
+  vi.spyOn(router, "submit").mockImplementation(async (key, request, ...rest) => {
+    if (request.kind === "operation" && request.operation.renew) renewed.push(key);
+    if (request.kind === "operation" && key !== clock) await resumed.promise;
+    return submit(key, request, ...rest);
+  });
+  const loads = [cache.getOrLoad(slow, query.load), cache.getOrLoad(filling, () => 1)];
+  await query.began;
+  loads.push(cache.getOrLoad(clock, query.load));
+  await vi.waitUntil(() => count(clock) >= 3, 3 * timeoutMs);
+  const counts = [count(slow), count(filling)];
+  query.end(1);
+  resumed.resolve();
+  await Promise.all(loads);
+  expect(counts).toEqual([2, 0]);
 });
 
 test("a query runs in its caller's context, and may not read any of its keys", async () => {

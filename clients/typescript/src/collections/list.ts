@@ -83,7 +83,7 @@ export class List<T> extends Collection<T, T> {
         // At the end of the wait, a last pop finds the list's state.
         if (!isDue) await pops.awaitTurn(request.key, wait, access.scope);
         const popped = await pops.take(request, wait, access.scope, (response) => this.#read(response));
-        if (popped.elements.length || performance.now() >= wait.until) return popped;
+        if (popped.elements.length || !popped.done || performance.now() >= wait.until) return popped;
       }
     });
   }
