@@ -78,6 +78,16 @@ exports.roundTrip = async () => {
 """
 
 
+def test_the_package_can_be_required_on_the_lowest_versions_that_it_declares(
+    shared_cluster: ProcessCluster, tmp_path: Path
+) -> None:
+    ranges = json.loads((PACKAGE / "package.json").read_text())["dependencies"]
+    install(tmp_path, "commonjs", "keyv@6", *(f"{name}@{low.lstrip('^')}" for name, low in ranges.items()))
+    (tmp_path / "main.js").write_text(f"{SERVICE}exports.roundTrip().then(console.log);")
+    printed = run("node", "main.js", folder=tmp_path, CACHE=shared_cluster.addresses[0])
+    assert printed == "{ works: [ true ] }\n"
+
+
 @pytest.mark.soak
 def test_the_package_can_be_required_bundled_and_tested_with_jest(
     shared_cluster: ProcessCluster, tmp_path: Path
