@@ -436,9 +436,12 @@ class Primary:
     ) -> Acks:
         """Replaces the acks of the changes that have not reached the disk by errors."""
         # A forwarded write has only the time of one attempt. If the disk is merely late, it may be retried.
-        may_retry = budget.hops_left < MAX_HOPS and not self._shard.disk.refuses(keys)
+        is_late = not self._shard.disk.refuses(keys)
+        may_retry = budget.hops_left < MAX_HOPS and is_late
         for row, error in errors.items():
-            acks[row] = NotReady(error.message) if may_retry else error
+            # A pause makes the disk late too. What was not replicated may be rolled back, and needs a retry.
+            if not is_late or isinstance(acks[row], int):
+                acks[row] = NotReady(error.message) if may_retry else error
         return acks
 
     def get_many(

@@ -2,9 +2,11 @@
 
 import pytest
 
-from cacheservice.errors import OutcomeUnknown, Overloaded
-from cacheservice.node.namespaces import NamespacePolicy, Namespaces
+from cacheservice.errors import NotReady, OutcomeUnknown, Overloaded
+from cacheservice.node.namespaces import JournalMode, NamespacePolicy, Namespaces
 from cacheservice.node.operations import Delete, DeleteOutcome, DeleteResult, TransactionResult
+from cacheservice.node.shard.disk.journal import Journal
+from cacheservice.node.tasks import resolve
 from cacheservice.resp.transaction import build
 from tests.unit.node.nodes import Cluster, keys_owned_by
 
@@ -58,3 +60,16 @@ async def test_only_a_cached_key_counts_as_missing_if_the_result_may_be_lost(clu
     assert await retry(cluster, deletion(KEYS[0]), 100_000) is True
     assert not cluster.holders(KEYS[0])
     assert await retry(cluster, deletion(KEYS[1]), 100_000) is (OutcomeUnknown if is_retained else False)
+
+
+async def test_a_deletion_that_reached_neither_replica_nor_disk_is_to_be_retried():
+    """As after a pause. The other nodes still have the entry, so the caller must not be told "written"."""
+    namespaces = Namespaces(NamespacePolicy(journal=JournalMode.WRITE))
+    cluster = await Cluster(namespaces=namespaces).start()
+    await cluster.write("n2", KEYS[0], b"1")
+    node = cluster.nodes["n2"]
+    disk = node.shard.disk
+    disk.journal = Journal("n2", namespaces, disk.durable_tags, node.shard.store.max_bytes)
+    cluster.cut_off.add("n2")
+    [result] = await resolve(node.coordinator.execute([as_client(KEYS[0])], 100))
+    assert isinstance(result, NotReady)
