@@ -47,6 +47,7 @@ public final class Claim<T> implements AutoCloseable {
   /** A node frees the permit so long after the last renewal, as when the process has ended. */
   private static final int PERMIT_MS = 2_500;
 
+  private static final long FIRST_RENEWAL = 250 * MS;
   private static final long MAX_LOAD = 3_600 * SECOND;
 
   /** Complete when the node knows of the lease's end, or will not be told. */
@@ -100,7 +101,8 @@ public final class Claim<T> implements AutoCloseable {
     }
     client.leases.add(this);
     released.thenRun(() -> client.leases.remove(this));
-    scheduleRenewal();
+    // The lease may be as old as its request, and a JVM that is cold or pauses gets here late.
+    scheduleRenewal(FIRST_RENEWAL - (start - caller.askedAt));
   }
 
   /** A load without a lease stores nothing, so it is stopped when no caller waits for it. */
@@ -118,12 +120,12 @@ public final class Claim<T> implements AutoCloseable {
   }
 
   /** No renewal waits for an earlier one, so a short lease survives the loss of the first. */
-  private void scheduleRenewal() {
+  private void scheduleRenewal(long pause) {
     long longest =
         hasLease() ? Math.clamp(granted.getLeaseMs() * MS / 3, MS, 750 * MS) : 60 * SECOND;
     client.nodes.schedule(
         released,
-        Math.min(longest, Math.max(250 * MS, System.nanoTime() - start)),
+        Math.clamp(pause, 0, longest),
         () -> {
           if (System.nanoTime() - start > MAX_LOAD) {
             released.complete(null);
@@ -137,7 +139,7 @@ public final class Claim<T> implements AutoCloseable {
             client.nodes.call(
                 Operation.upkeep(caller.key, KeyOperation.newBuilder().setRenew(lease)));
           }
-          scheduleRenewal();
+          scheduleRenewal(Math.max(FIRST_RENEWAL, System.nanoTime() - start));
         });
   }
 

@@ -65,6 +65,9 @@ final class Claiming<T> {
   private final long start = System.nanoTime();
   private final long deadline;
 
+  /** No lease of this caller is older. */
+  long askedAt = start;
+
   /** These count what has happened so far. The steps follow each other, and so need no lock. */
   private int undecodable;
 
@@ -87,6 +90,9 @@ final class Claiming<T> {
 
   /** {@code first} is null unless the first read has been sent already. */
   CompletableFuture<Claim<T>> start(CompletableFuture<KeyResult> first) {
+    if (first instanceof Call<?> sent) {
+      askedAt = sent.start;
+    }
     return follow(() -> {
       requireNotRecursive();
       if (first != null) {

@@ -4,6 +4,7 @@ import static cacheservice.Nodes.MS;
 import static cacheservice.Nodes.SECOND;
 
 import cacheservice.CacheServiceException.OutcomeUnknown;
+import cacheservice.CacheServiceException.Unavailable;
 import cacheservice.CacheServiceException.UndecodableValue;
 import cacheservice.CollectionWrite.Popped;
 import cacheservice.driver.v1.CollectionDriverServiceGrpc;
@@ -54,10 +55,25 @@ final class Pops {
       CacheBuilder.newBuilder().maximumSize(1_000).<String, Deque<Long>>build().asMap();
 
   /** Each is complete when its elements are with their caller, or back in their list. */
-  final Set<CompletableFuture<Void>> unsettled = ConcurrentHashMap.newKeySet();
+  private final Set<CompletableFuture<Void>> unsettled = ConcurrentHashMap.newKeySet();
+
+  private volatile boolean isClosed;
 
   Pops(Nodes nodes) {
     this.nodes = nodes;
+  }
+
+  /**
+   * Refuses further pops, whose responses would be lost with the connections. The result is
+   * complete when the earlier ones are settled, with the recoveries that they begin meanwhile.
+   */
+  CompletableFuture<Void> close() {
+    isClosed = true;
+    var open =
+        unsettled.stream().filter(each -> !each.isDone()).toArray(CompletableFuture<?>[]::new);
+    return open.length == 0
+        ? CompletableFuture.completedFuture(null)
+        : CompletableFuture.allOf(open).thenCompose(_ -> close());
   }
 
   <T> Popped<T> pop(Operation pop, long wait, ValueCodec<T> codec) {
@@ -111,6 +127,9 @@ final class Pops {
     var settled = new CompletableFuture<Void>();
     unsettled.add(settled);
     try {
+      if (isClosed) {
+        throw new Unavailable("the client is closed");
+      }
       var response = send(pop);
       if (response.getState().getOutcome() == CollectionOutcome.COLLECTION_OUTCOME_ALREADY_DONE) {
         throw new OutcomeUnknown(

@@ -75,6 +75,7 @@ final class StoredClient {
 
   StoredClient(CacheClient.Builder builder) {
     nodes = new Nodes(builder);
+    WarmUp.loadMessages();
     near = new NearReads(nodes);
     pops = new Pops(nodes);
     channel = ClientInterceptors.intercept(nodes.router, new OwnWrites(nodes.holder));
@@ -404,6 +405,7 @@ final class StoredClient {
   }
 
   void close() {
+    final var popsSettled = pops.close();
     removals.close();
     endsOfMetrics.forEach(Runnable::run);
     locks.forEach(DistributedLock::lose);
@@ -414,7 +416,7 @@ final class StoredClient {
             .completeOnTimeout(null, Math.min(nodes.timeout, SECOND / 2), NANOSECONDS);
     leases.forEach(Claim::abandon);
     var unsettled =
-        Stream.concat(leases.stream().map(claim -> claim.released), pops.unsettled.stream())
+        Stream.concat(leases.stream().map(claim -> claim.released), Stream.of(popsSettled))
             .toArray(CompletableFuture<?>[]::new);
     var settled =
         CompletableFuture.allOf(unsettled).completeOnTimeout(null, nodes.timeout, NANOSECONDS);
