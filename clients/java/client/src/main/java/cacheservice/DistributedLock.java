@@ -2,6 +2,7 @@ package cacheservice;
 
 import static cacheservice.Nodes.MS;
 import static cacheservice.Nodes.SECOND;
+import static java.util.concurrent.CompletableFuture.completedFuture;
 
 import cacheservice.CacheServiceException.DeadlineExceeded;
 import cacheservice.CacheServiceException.InvalidArgument;
@@ -12,7 +13,6 @@ import cacheservice.CacheServiceException.ResourceExhausted;
 import cacheservice.driver.v1.DeleteRequest;
 import cacheservice.driver.v1.GetRequest;
 import cacheservice.driver.v1.SetRequest;
-import cacheservice.driver.v1.SetResponse;
 import cacheservice.v1.LockKind;
 import cacheservice.v1.SetOutcome;
 import com.google.protobuf.ByteString;
@@ -55,7 +55,10 @@ public final class DistributedLock implements AutoCloseable {
   private volatile long validUntil;
   private long token;
 
-  /** The monitor guards these, and so keeps a release behind a renewal. */
+  /** The latest one. It is set before the lock is checked, so that a release can wait for it. */
+  private volatile CompletableFuture<Void> renewal = completedFuture(null);
+
+  /** The acquisition, the renewals and the release use these, each after the other. */
   private long version;
 
   private boolean isInDoubt;
@@ -105,7 +108,7 @@ public final class DistributedLock implements AutoCloseable {
       Blocking.requireCaller();
       CacheServiceException failure = null;
       try {
-        if (write(Call.Kind.WRITE, nodes.timeout)) {
+        if (Blocking.join(write(Call.Kind.WRITE, nodes.timeout, MAX_WRITES))) {
           return true;
         }
         respondedAt = System.nanoTime();
@@ -159,6 +162,7 @@ public final class DistributedLock implements AutoCloseable {
   public boolean release() {
     boolean isHeld = isHeld() && ended.complete(false);
     ended.complete(true);
+    renewal.join();
     synchronized (this) {
       if (wasHeld == null) {
         wasHeld = nodes.tracing.trace("unlock", this::remove) && isHeld;
@@ -189,65 +193,78 @@ public final class DistributedLock implements AutoCloseable {
   /** A third into the time to live, or soon after a failure. */
   private void scheduleRenewal() {
     long left = validUntil - System.nanoTime();
-    nodes.unlessDone(
+    nodes.schedule(
         ended,
         Math.max(left - ttl * 2 / 3, Math.min(left, Math.min(ttl / 10, 200 * MS))),
         this::renew);
   }
 
-  private synchronized void renew() {
+  /** It needs no virtual thread, since the holder's own work may keep all their carriers busy. */
+  private void renew() {
+    var done = renewal = new CompletableFuture<>();
     long left = validUntil - System.nanoTime();
-    try {
-      if (!isHeld() || !write(Call.Kind.RENEWAL, Math.min(nodes.timeout, left))) {
-        lose();
-        client.locks.remove(this);
+    nodes.schedule(done, left, this::expire);
+    var write =
+        isHeld()
+            ? write(Call.Kind.RENEWAL, Math.min(nodes.timeout, left), MAX_WRITES)
+            : completedFuture(false);
+    write.whenComplete((isRenewed, error) -> {
+      if (error != null) {
+        var why = Nodes.unwrapped(error).getMessage();
+        Log.warn("lock", "the lock " + Log.quoted(key) + " was not renewed: " + why);
+      } else if (!isRenewed) {
+        expire();
       }
-    } catch (CacheServiceException error) {
-      Log.warn("lock", "the lock " + Log.quoted(key) + " was not renewed: " + error.getMessage());
-    }
-    scheduleRenewal();
+      done.complete(null);
+      scheduleRenewal();
+    });
+  }
+
+  private void expire() {
+    lose();
+    client.locks.remove(this);
   }
 
   /**
    * Creates or renews the entry. Only an acknowledged write extends the lock, from before it was
    * sent.
    */
-  private boolean write(Call.Kind kind, long limit) {
-    for (int writes = 0; writes < MAX_WRITES; writes++) {
-      var set =
-          SetRequest.newBuilder()
-              .setKey(key)
-              .setValue(holder)
-              .setTtlSeconds(ttl / 1e9)
-              .setExactTtl(true)
-              .setLock(LockKind.LOCK_KIND_EXCLUSIVE);
-      var write =
-          Operation.of((version == 0 ? set.setIfAbsent(true) : set.setIfVersion(version)).build())
-              .as(kind);
-      long end = System.nanoTime() + ttl - ttl / 50; // The node's clock may run faster.
-      SetResponse response;
-      try {
-        response = Blocking.join(nodes.call(write, limit, Call.DIRECT)).getSet();
-      } catch (OutcomeUnknown error) {
-        isInDoubt = true;
-        throw error;
-      }
-      if (response.getOutcome() == SetOutcome.SET_OUTCOME_STORED) {
-        version = response.getVersion();
-        if (end - System.nanoTime() <= 0) {
-          throw new DeadlineExceeded("the lock's write has taken longer than its ttl");
-        }
-        validUntil = end;
-        return true;
-      }
-      if (isInDoubt || version != 0) {
-        readVersion();
-      }
-      if (version == 0) {
-        return false;
-      }
+  private CompletableFuture<Boolean> write(Call.Kind kind, long limit, int writesLeft) {
+    if (writesLeft == 0) {
+      return CompletableFuture.failedFuture(keepsChanging());
     }
-    throw new OutcomeUnknown("the entry of the lock " + Log.quoted(key) + " keeps changing");
+    var set =
+        SetRequest.newBuilder()
+            .setKey(key)
+            .setValue(holder)
+            .setTtlSeconds(ttl / 1e9)
+            .setExactTtl(true)
+            .setLock(LockKind.LOCK_KIND_EXCLUSIVE);
+    var write =
+        Operation.of((version == 0 ? set.setIfAbsent(true) : set.setIfVersion(version)).build())
+            .as(kind);
+    long end = System.nanoTime() + ttl - ttl / 50; // The node's clock may run faster.
+    return nodes
+        .call(write, limit, Call.DIRECT)
+        .whenComplete((_, error) -> isInDoubt |= error instanceof OutcomeUnknown)
+        .thenCompose(result -> {
+          if (result.getSet().getOutcome() == SetOutcome.SET_OUTCOME_STORED) {
+            version = result.getSet().getVersion();
+            if (end - System.nanoTime() <= 0) {
+              throw new DeadlineExceeded("the lock's write has taken longer than its ttl");
+            }
+            validUntil = end;
+            return completedFuture(true);
+          }
+          if (!isInDoubt && version == 0) {
+            return completedFuture(false);
+          }
+          return readVersion()
+              .thenCompose(_ ->
+                  version == 0 || ended.isDone()
+                      ? completedFuture(false)
+                      : write(kind, limit, writesLeft - 1));
+        });
   }
 
   /** Returns false if the entry is known to be another holder's, or gone. */
@@ -290,20 +307,26 @@ public final class DistributedLock implements AutoCloseable {
           && StoredClient.isDeleted(Blocking.join(nodes.call(Operation.of(request))))) {
         return true;
       }
-      readVersion();
+      Blocking.join(readVersion());
       if (version == 0) {
         return false;
       }
     }
-    throw new OutcomeUnknown("the entry of the lock " + Log.quoted(key) + " keeps changing");
+    throw keepsChanging();
   }
 
-  private void readVersion() {
-    var entry =
-        Blocking.join(nodes.call(Operation.of(GetRequest.newBuilder().setKey(key).build())))
-            .getGet();
-    version = entry.getValue().equals(holder) ? entry.getVersion() : 0;
-    isInDoubt = false;
+  private CompletableFuture<Void> readVersion() {
+    return nodes
+        .call(Operation.of(GetRequest.newBuilder().setKey(key).build()))
+        .thenAccept(result -> {
+          var entry = result.getGet();
+          version = entry.getValue().equals(holder) ? entry.getVersion() : 0;
+          isInDoubt = false;
+        });
+  }
+
+  private OutcomeUnknown keepsChanging() {
+    return new OutcomeUnknown("the entry of the lock " + Log.quoted(key) + " keeps changing");
   }
 
   private boolean mayRepeat(CacheServiceException error) {

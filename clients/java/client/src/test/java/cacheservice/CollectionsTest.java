@@ -113,6 +113,55 @@ class CollectionsTest {
   }
 
   @Test
+  void noPopBeginsWhileTheClientCloses() {
+    var decoding = new CompletableFuture<Void>();
+    var mayReturn = new CompletableFuture<Void>();
+    var slow =
+        ValueCodec.of(
+            TEXT::encode,
+            bytes -> {
+              decoding.complete(null);
+              mayReturn.join();
+              return TEXT.decode(bytes);
+            });
+    var list = cache.list(key, TEXT);
+    list.pushAll(List.of("a", "b"));
+    final var first =
+        CompletableFuture.supplyAsync(cache.list(key, slow)::pop, Thread::startVirtualThread);
+    decoding.join();
+    var closer = Thread.ofPlatform().start(cache::close);
+    while (closer.getState() != Thread.State.WAITING) {
+      Thread.yield();
+    }
+    assertThrows(Unavailable.class, list::pop);
+    mayReturn.complete(null);
+    assertEquals(Optional.of("b"), first.join());
+    try (var other = Fixtures.client()) {
+      assertEquals(List.of("a"), other.list(key, TEXT).range());
+    }
+  }
+
+  @Test
+  void lockIsRenewedWhileAllVirtualThreadsAreBusy() {
+    cache.get(key, TEXT);
+    var mayEnd = new CompletableFuture<Void>();
+    try (var lock = cache.lock(key, Duration.ofSeconds(6))) {
+      for (int i = 0; i < Runtime.getRuntime().availableProcessors(); i++) {
+        Thread.startVirtualThread(() -> {
+          while (!mayEnd.isDone()) {
+            Thread.onSpinWait();
+          }
+        });
+      }
+      while (cache.getEntry(key, TEXT).orElseThrow().version() == lock.token()) {
+        Thread.yield();
+      }
+    } finally {
+      mayEnd.complete(null);
+    }
+  }
+
+  @Test
   void lostLockTellsItsHolder() {
     var isLost = new CompletableFuture<Void>();
     final var lock = cache.lock(key, Duration.ofSeconds(3)).onLost(() -> isLost.complete(null));
