@@ -3,13 +3,10 @@ package cacheservice.spring;
 import cacheservice.ValueCodec;
 import java.lang.reflect.Type;
 import java.util.Arrays;
-import java.util.Collection;
-import java.util.Iterator;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
 import java.util.function.Supplier;
-import java.util.stream.Collectors;
+import java.util.stream.IntStream;
 import org.springframework.context.ApplicationContext;
 import org.springframework.core.ResolvableType;
 import org.springframework.util.ClassUtils;
@@ -91,7 +88,7 @@ final class JsonFormat implements EntryFormat {
         return bytes;
       }
       var copy = decode(bytes);
-      if (!hasSameClasses(value, copy)
+      if (!new SameClasses().test(value, copy)
           || !value.equals(copy) && !Arrays.equals(bytes, mapper.write(copy))) {
         throw new IllegalArgumentException(
             "a "
@@ -104,7 +101,14 @@ final class JsonFormat implements EntryFormat {
 
     @Override
     public Object decode(byte[] bytes) throws Exception {
-      return format.mapper.get().read(bytes, expected.getType());
+      var mapper = format.mapper.get();
+      var value = mapper.read(bytes, expected.getType());
+      byte[] own = mapper.write(value);
+      if (!Arrays.equals(bytes, own)
+          && isOfAnotherType(mapper.read(bytes, Object.class), mapper.read(own, Object.class))) {
+        throw new IllegalArgumentException("the entry has other properties than a " + expected);
+      }
+      return value;
     }
 
     @Override
@@ -113,39 +117,32 @@ final class JsonFormat implements EntryFormat {
     }
   }
 
-  /** JSON forgets a subclass. A collection may come back as another one of its declared type. */
-  private static boolean hasSameClasses(Object value, Object copy) {
-    return switch (value) {
-      case null -> copy == null;
-      case Map<?, ?> map ->
-          copy instanceof Map<?, ?> other
-              && hasSameClasses(map.keySet(), other.keySet())
-              && hasSameClasses(map.values(), other.values());
-      case List<?> list ->
-          copy instanceof List<?> other
-              && list.size() == other.size()
-              && haveSameClasses(list.iterator(), other.iterator());
-      case Collection<?> members ->
-          copy instanceof Collection<?> other
-              && members.size() == other.size()
-              && classesOf(members).equals(classesOf(other));
-      default -> copy != null && value.getClass() == copy.getClass();
-    };
-  }
-
-  private static boolean haveSameClasses(Iterator<?> values, Iterator<?> copies) {
-    while (values.hasNext()) {
-      if (!hasSameClasses(values.next(), copies.next())) {
-        return false;
-      }
+  /**
+   * Jackson makes an object of nulls from that of any other type. Writers may add properties or
+   * leave out empty ones, but an object that does both has a renamed one, or is of another type.
+   */
+  private static boolean isOfAnotherType(Object entry, Object decoded) {
+    if (entry instanceof List<?> stored && decoded instanceof List<?> own) {
+      return stored.size() == own.size()
+          && IntStream.range(0, own.size())
+              .anyMatch(i -> isOfAnotherType(stored.get(i), own.get(i)));
     }
-    return true;
+    if (!(entry instanceof Map<?, ?> stored && decoded instanceof Map<?, ?> own)) {
+      return false;
+    }
+    boolean lacksOne =
+        own.isEmpty()
+            || own.keySet().stream()
+                .anyMatch(name -> !stored.containsKey(name) && isUnset(own.get(name)));
+    return lacksOne
+            && stored.keySet().stream()
+                .anyMatch(name -> !own.containsKey(name) && !isUnset(stored.get(name)))
+        || own.keySet().stream().anyMatch(name -> isOfAnotherType(stored.get(name), own.get(name)));
   }
 
-  private static Set<Class<?>> classesOf(Collection<?> members) {
-    return members.stream()
-        .filter(each -> !(each == null || each instanceof Collection || each instanceof Map))
-        .map(Object::getClass)
-        .collect(Collectors.toSet());
+  private static boolean isUnset(Object value) {
+    return value == null
+        || value.equals(false)
+        || value instanceof Number number && number.doubleValue() == 0;
   }
 }

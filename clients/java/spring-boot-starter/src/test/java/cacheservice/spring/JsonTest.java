@@ -10,6 +10,7 @@ import cacheservice.EntryOptions;
 import cacheservice.ValueCodec;
 import com.fasterxml.jackson.annotation.JsonTypeInfo;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
@@ -137,6 +138,37 @@ class JsonTest {
       assertThat(cache.get(key, User.class)).isEqualTo(ADA);
       assertThatThrownBy(() -> cache.get(key)).hasMessageContaining("get(key, type)");
     });
+  }
+
+  record Product(Long id, String name) {}
+
+  record Event(Map<String, Object> details) {}
+
+  @Test
+  void entryOfAnotherTypeIsUndecodable() throws Exception {
+    var beans = new StaticListableBeanFactory();
+    for (var mapper : List.of(Jackson2Mapper.of(beans), Jackson3Mapper.of(beans))) {
+      var products =
+          new JsonFormat(mapper)
+              .codec(ResolvableType.forClassWithGenerics(List.class, Product.class));
+      for (var other : List.of("[{\"id\":1,\"title\":\"Pen\"}]", "[{\"sku\":\"a\"}]")) {
+        assertThatThrownBy(() -> products.decode(other.getBytes(UTF_8)))
+            .hasMessageContaining("other properties");
+      }
+      var lessAndMore = "[{\"id\":1},{\"id\":2,\"name\":\"Pen\",\"price\":3}]";
+      assertThat(products.decode(lessAndMore.getBytes(UTF_8)))
+          .isEqualTo(List.of(new Product(1L, null), new Product(2L, "Pen")));
+    }
+  }
+
+  @Test
+  void fieldThatWouldChangeItsClassIsRefused() throws Exception {
+    var format = new JsonFormat(Jackson3Mapper.of(new StaticListableBeanFactory()));
+    var events = format.codec(ResolvableType.forClass(Event.class));
+    var faithful = new Event(Map.of("count", 1, "name", "a"));
+    assertThat(events.decode(events.encode(faithful))).isEqualTo(faithful);
+    assertThatThrownBy(() -> events.encode(new Event(Map.of("count", 1L))))
+        .hasMessageContaining("changed");
   }
 
   @Test
