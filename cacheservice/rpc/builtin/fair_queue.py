@@ -232,4 +232,4 @@ class FairQueue:
         wait = self._cost * len(self._queues) * len(queue)
         if wait <= FORECAST_SECONDS:
             return wait
-        return min(wait, max(FORECAST_SECONDS, MARGIN * queue[0].seconds_since_arrival()))
+        return min(wait, max(FORECAST_SECONDS, queue[0].seconds_since_arrival()))

@@ -148,7 +148,7 @@ def test_calls_with_much_time_are_shed_once_the_queue_is_that_slow() -> None:
         for _ in range(10):
             node.call("many", timeout=15)
         node.turn()
-    assert node.now < 15 / 2
+    assert node.now < 15
 
 
 def test_a_caller_with_few_calls_does_not_wait_for_one_with_many() -> None:
