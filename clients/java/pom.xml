@@ -9,12 +9,11 @@
     <module>spring-boot-starter</module>
   </modules>
   <properties>
-    <!-- Generated code needs a runtime that is at least as new as its generator, so these are the oldest supported. -->
-    <protoc.version>3.25.5</protoc.version>
-    <protoc-gen-grpc.version>1.68.1</protoc-gen-grpc.version>
-    <!-- For an application that chooses none. Classes that are compiled against protobuf 4 would not load on 3. -->
+    <!-- Generated code needs a runtime that is at least as new as its generator, and Spring Boot 4.1 pins these. -->
+    <protoc.version>4.34.2</protoc.version>
+    <protoc-gen-grpc.version>1.80.0</protoc-gen-grpc.version>
     <grpc.version>1.86.0</grpc.version>
-    <protobuf.version>3.25.9</protobuf.version>
+    <protobuf.version>4.36.2</protobuf.version>
     <opentelemetry.version>1.69.1</opentelemetry.version>
     <junit.version>6.1.3</junit.version>
     <maven.compiler.release>25</maven.compiler.release>
