@@ -46,7 +46,9 @@ class FailedReadsTest {
     try (var client = CacheClient.builder(node.inputReader().readLine()).timeout(Duration.ofSeconds(30)).build()) {
       var nodes = client.stored.nodes;
       client.get(READ.getKey(), ValueCodec.bytes());
-      assertEquals(0, new ProcessBuilder("sh", "-c", "kill -STOP " + node.pid()).start().waitFor());
+      // The node's thread goes on serving until the main thread has taken the signal.
+      var stop = "kill -STOP $0 && until ps -o stat= -p $0 | grep -q T; do :; done";
+      assertEquals(0, new ProcessBuilder("sh", "-c", stop, "" + node.pid()).start().waitFor());
       var read = nodes.call(Operation.value(READ.getKey(), false).as(Call.Kind.WAITING), 3_600 * SECOND, Call.DIRECT);
       node.destroyForcibly();
       assertEquals(Unavailable.class, assertThrows(CompletionException.class, read::join).getCause().getClass());
