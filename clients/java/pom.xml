@@ -9,8 +9,9 @@
     <module>spring-boot-starter</module>
   </modules>
   <properties>
-    <!-- Generated code needs a runtime that is at least as new as its generator, and Spring Boot 4.1 pins these. -->
-    <protoc.version>4.34.2</protoc.version>
+    <!-- Generated code needs a runtime that is at least as new as its generator, and Spring Boot 4.1 pins 4.34 and 1.80.
+         protoc 4.34 rejects the descriptor.proto of later runtimes. -->
+    <protoc.version>4.33.2</protoc.version>
     <protoc-gen-grpc.version>1.80.0</protoc-gen-grpc.version>
     <grpc.version>1.86.0</grpc.version>
     <protobuf.version>4.36.2</protobuf.version>
