@@ -7,7 +7,6 @@ import grpc
 import pytest
 
 from cacheservice.rpc.http2.connection import MAX_STREAMS
-from cacheservice.rpc.http2.memory_budget import MemoryBudget
 from cacheservice.testing import LocalCluster
 from cacheservice.v1 import cache_pb2 as pb
 from cacheservice.v1 import cache_pb2_grpc, collections_pb2, collections_pb2_grpc, topics_pb2, topics_pb2_grpc
@@ -29,12 +28,14 @@ async def channel(request):
         yield opened
 
 
-async def stampede(channel, value):
+async def stampede(channel, value, callers=CALLERS, awaits_refusal=False):
     """The loader's write comes last, behind all the callers that the channel has queued."""
     cache, request = cache_pb2_grpc.CacheServiceStub(channel), pb.GetOrLeaseRequest(key="product:1")
     token = (await cache.GetOrLease(request)).lease_token
-    calls = [cache.GetOrLease(request, timeout=SECONDS) for _ in range(CALLERS)]
+    calls = [asyncio.ensure_future(cache.GetOrLease(request, timeout=SECONDS)) for _ in range(callers)]
     await asyncio.sleep(0)
+    if awaits_refusal:
+        await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
     await cache.Set(pb.SetRequest(key=request.key, lease_token=token, value=value), timeout=SECONDS)
     return await asyncio.gather(*calls, return_exceptions=True)
 
@@ -48,18 +49,13 @@ async def test_a_crowd_gets_a_value_whose_copies_exceed_the_buffers(channel):
     assert {len(each.value) for each in await stampede(channel, bytes(200_000))} == {200_000}
 
 
-async def test_callers_beyond_the_memory_are_refused_and_the_others_get_the_value(channel, monkeypatch):
-    hold = MemoryBudget.hold_waiting
-    monkeypatch.setattr(
-        MemoryBudget,
-        "hold_waiting",
-        lambda budget, size: budget.waiting_bytes < 1 << 20 and hold(budget, size),
-    )
+@pytest.mark.parametrize("channel", [{"max_buffer_memory": "16MiB"}], indirect=True, ids=["16MiB"])
+async def test_callers_beyond_the_memory_are_refused_and_the_others_get_the_value(channel):
     ends = Counter(
         (each.code(), "calls are waiting" in each.details())
         if isinstance(each, grpc.RpcError)
         else each.value
-        for each in await stampede(channel, b"row")
+        for each in await stampede(channel, b"row", 2 * CALLERS, awaits_refusal=True)
     )
     assert ends.keys() == {b"row", (grpc.StatusCode.RESOURCE_EXHAUSTED, True)}
 

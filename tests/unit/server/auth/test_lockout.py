@@ -75,12 +75,16 @@ async def test_open_calls_are_charged_to_their_caller(
     refused = await hold_calls(channels[0], TOO_MANY)
     assert not await hold_calls(channels[1], 20)
     error = from_call(*refused[0].status)
-    assert f"{account} has used up its share of this node's memory for open calls" in error.message
+    # These calls are streams, which the builtin transport charges as waiting.
+    resource = error.metadata["resource"]
+    assert resource == ("waiting calls" if node._settings.transport == "builtin" else "open calls")
+    assert f"{account} has used up its share of this node's memory for {resource}" in error.message
     assert error.metadata["retry_after_ms"]
     assert not await hold_calls(connect(node, greedy), 1)  # Such as a health probe.
     for channel in channels:
         await channel.close()
-    await until(lambda: not node._access.budgets.by_resource["open calls"].total)
+    budgets = node._access.budgets.by_resource
+    await until(lambda: not (budgets["open calls"].total or budgets["waiting calls"].total))
 
 
 async def test_open_calls_are_limited_without_an_access_file(stack: AsyncExitStack, connect: Connect) -> None:
